@@ -45,6 +45,11 @@ const FILE_ACCESS_CAPABILITIES: [&str; 2] = ["DAC_OVERRIDE", "FOWNER"];
 /// Timeout for changing the owner of all of a job's files from inside the container.
 const CHOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The default `oom_score_adj` in containers of the host's engine. The memory guard cannot see them,
+/// so the kernel must not kill another job's steps in their place. Any value below the maximum could
+/// be below the engine's own, and then need privileges that an engine in a pod lacks.
+const HOST_CONTAINER_OOM_SCORE: i64 = 1_000;
+
 /// Number of leading characters of a container ID that form the default host name.
 const SHORT_ID: usize = 12;
 
@@ -231,6 +236,9 @@ impl Containers {
                 host.nano_cpus = least(host.nano_cpus, u64::from(share.cpu_milli) * 1_000_000);
             }
             host.pids_limit = least(host.pids_limit, u64::from(share.processes));
+            if self.0.host_engine.is_some() {
+                host.oom_score_adj.get_or_insert(HOST_CONTAINER_OOM_SCORE);
+            }
         }
         // A mount from the workflow overrides a default mount with the same target.
         let taken = |own: &Mount| {
@@ -448,6 +456,7 @@ impl JobContainers {
         Ok(Self {
             job_scope: self.job_scope.clone(),
             private_engine: self.private_engine.clone(),
+            proxy: self.proxy.clone(),
             engine: self.engine.clone(),
             socket: self.socket.clone(),
             steps,

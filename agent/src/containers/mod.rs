@@ -14,6 +14,7 @@ mod cleanup;
 mod container;
 mod engine_api;
 mod engine_outage;
+mod engine_proxy;
 mod host_binaries;
 mod image;
 mod port_forwarder;
@@ -40,14 +41,17 @@ use crate::actions::fetch::{PrepareError, RunPins};
 use crate::exec::limits::JobLimits;
 use crate::exec::supervisor::LeaseHandle;
 use crate::exec::workspace::Workspace;
+use crate::logs::JobLogs;
 use crate::mask::Secrets;
+use crate::network::JobNetwork;
 use cleanup::compose_project::{ComposeProject, ComposeProjects};
 pub(crate) use container::Container;
 use container::ContainerSpec;
-pub(crate) use engine_api::host_engine::HostEngine;
+pub(crate) use engine_api::host_engine::{HostEngine, is_remote as is_remote_engine};
 use engine_api::network::NetworkRemovals;
 pub(crate) use engine_api::network::proxies;
 pub(crate) use engine_api::unix_socket::{listen_in, short_socket_path};
+use engine_proxy::EngineProxy;
 use image::eviction::TrackedImages;
 use image::pull::{LocalImage, LogCallback, PullContext};
 pub(crate) use image::registry_credentials::{Credential, known as login_for};
@@ -64,7 +68,7 @@ pub(crate) use spec::mounts::{
 use spec::mounts::{mount, mounts};
 use spec::options::Options;
 pub(crate) use spec::options::split;
-pub(crate) use spec::ports::{PortReservation, PortReservations};
+use spec::ports::{PortReservation, PortReservations, waiting_message};
 pub(crate) use spec::request::{ContainerRequest, JobContainerRequests};
 pub(crate) use user_helpers::{
     SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main,
@@ -72,6 +76,15 @@ pub(crate) use user_helpers::{
 
 /// The default path at which Docker clients look for the engine's socket.
 const SOCKET: &str = "/var/run/docker.sock";
+
+/// [`SOCKET`] without the symlink `/var/run`. For a slot's user, it links to the job's socket.
+pub(crate) const SOCKET_LINK: &str = "/run/docker.sock";
+
+/// Name of the job's own socket among its shared files.
+pub(crate) const JOB_SOCKET: &str = "docker.sock";
+
+/// Maximum length of the path in a Unix socket address, in bytes.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// Environment variables that point `docker` and `podman` to a different engine.
 pub(crate) const ENGINE_VARIABLES: [&str; 2] = ["DOCKER_HOST", "CONTAINER_HOST"];
@@ -82,7 +95,7 @@ pub(crate) const COMPOSE_PROJECT_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// Disables BuildKit. Otherwise the Docker CLI assumes that Podman cannot build images, and leaves
 /// the built image inside a builder container.
-pub(crate) const LEGACY_BUILDER: [&str; 2] = ["DOCKER_BUILDKIT", "0"];
+const LEGACY_BUILDER: [&str; 2] = ["DOCKER_BUILDKIT", "0"];
 
 /// Timeout for checking whether an engine is running. It is short because most jobs never use an
 /// engine.
@@ -118,6 +131,8 @@ pub struct JobContainers {
     job_scope: Option<(Containers, LeaseHandle, RunPins)>,
     /// The job's private engine. `None` if the job uses the machine's engine.
     private_engine: Option<Arc<PrivateEngine>>,
+    /// The job's socket for the machine's engine. `None` if the job has no namespaces.
+    proxy: Option<Arc<EngineProxy>>,
     engine: Option<Docker>,
     /// Path of the engine's socket.
     socket: PathBuf,
@@ -157,10 +172,6 @@ impl Containers {
             copy_lock: Arc::default(),
         });
         Self(shared, None)
-    }
-
-    pub(crate) fn port_reservations(&self) -> &PortReservations {
-        &self.0.port_reservations
     }
 
     /// Removes the containers and networks left by killed agents, if an engine is reachable.
@@ -222,6 +233,30 @@ impl JobContainers {
         Ok(self)
     }
 
+    /// Gives the job its own socket for the machine's engine.
+    ///
+    /// # Errors
+    ///
+    /// The socket cannot be created.
+    pub(crate) fn with_proxy(
+        mut self,
+        workspace: &Workspace,
+        network: &JobNetwork,
+    ) -> io::Result<Self> {
+        if let Some((containers, ..)) = &self.job_scope {
+            let reservations = containers.0.port_reservations.clone();
+            self.proxy = Some(Arc::new(EngineProxy::listen(workspace, network, reservations)?));
+        }
+        Ok(self)
+    }
+
+    /// Sets the log for messages about the containers that the job's steps start.
+    pub(crate) fn set_log(&self, job_name: &str, logs: &JobLogs) {
+        if let Some(proxy) = &self.proxy {
+            proxy.set_log(job_name, logs);
+        }
+    }
+
     fn containers(&self) -> Result<&Containers, PrepareError> {
         let (containers, ..) = self.job_scope.as_ref().ok_or_else(|| {
             PrepareError::config(
@@ -273,12 +308,23 @@ impl JobContainers {
         let all = wanted.steps.iter().chain(wanted.services.iter().map(|(_, service)| service));
         let all: Result<Vec<(&ContainerRequest, Options)>, PrepareError> =
             all.map(|one| Ok((one, one.options(workspace, &self.socket)?))).collect();
-        // Steps in a job container reach services by host name. Service ports are published only if
-        // the steps can access the host's network.
+        // Steps in a job container reach services by host name. Service ports are then published
+        // only if they cannot collide with another job's, or if the steps can access the host's
+        // network.
+        let has_own_ports = self.private_engine.as_ref().is_some_and(|own| own.has_own_network());
         let reaches_machine =
             all.as_ref().is_ok_and(|all| all.first().is_some_and(|(_, it)| it.reaches_machine()));
-        let publish = wanted.steps.is_none() || reaches_machine;
-        let ports = match &all {
+        let publish =
+            wanted.steps.is_none() || reaches_machine || (has_own_ports && !wanted.is_machine);
+        // The proxy forwards service ports to steps that run on the machine.
+        let forwarder = self.proxy.clone().filter(|_| wanted.steps.is_none());
+        if let Some(proxy) = &forwarder
+            && all.iter().flatten().any(|(_, options)| options.uses_host_network())
+        {
+            proxy.warn_of_host_network();
+        }
+        let ports: Vec<u16> = match &all {
+            _ if has_own_ports => Vec::new(),
             Ok(all) if publish => all.iter().flat_map(|(_, options)| options.ports()).collect(),
             Ok(all) => all[0].1.ports(),
             // The container settings are invalid, but reserve the ports anyway. Steps with
@@ -295,16 +341,11 @@ impl JobContainers {
                 let login = (wanted.credentials.as_ref(), wanted.token.as_ref());
                 image::pull::pull(shelf, &wanted.image, &options.platform, login, pins)
             });
-            let wait = |port: u16, who: &str| {
-                // On a shared agent, the other job may belong to another tenant, so hide its name.
-                let who = if self.private_engine.is_some() {
-                    "another job"
-                } else {
-                    &format!("job `{who}`")
-                };
-                say(&format!("Waiting for port {port}, which is in use by {who} on this machine"));
-            };
-            let turn = async { turn = Some(turns.take(ports, &wanted.name, wait).await) };
+            // On a shared agent, the other job may belong to another tenant, so hide its name.
+            let shows_name = self.private_engine.is_none();
+            let wait =
+                |port, holder: &str| say(&waiting_message(port, shows_name.then_some(holder)));
+            let turn = async { turn = Some(turns.take(ports.clone(), &wanted.name, wait).await) };
             tokio::join!(try_join_all(images), turn).0
         };
         let images = tokio::select! {
@@ -314,6 +355,9 @@ impl JobContainers {
         // Keep the reservation even on failure, so that cleanup steps do not reach another job's
         // services on these ports.
         self.port_reservation = turn;
+        if let (Some(proxy), Some(_)) = (&self.proxy, &self.port_reservation) {
+            proxy.record_held_ports(&ports);
+        }
         // The creation of containers below is not cancellable, so that everything created is
         // recorded and can be removed.
         let Some(images) = images.transpose()? else { return Ok(false) };
@@ -381,10 +425,15 @@ impl JobContainers {
         if wanted.is_machine {
             self.emulate_machine().await?;
         }
+        if let Some(proxy) = &forwarder {
+            join_all(self.services.iter().map(|service| proxy.forward_ports(service.id()))).await;
+        }
         if let Some(error) = failed {
             return Err(error);
         }
-        let ready = try_join_all(self.services.iter().map(|service| service.ready(say)));
+        let proc = self.private_engine.as_ref().and_then(|own| own.proc_dir());
+        let proc = proc.unwrap_or_else(|| "/proc".into());
+        let ready = try_join_all(self.services.iter().map(|service| service.ready(&proc, say)));
         tokio::select! {
             ready = ready => ready.map(|_| true),
             () = &mut unwanted => Ok(false),
@@ -448,7 +497,10 @@ impl JobContainers {
             Options::default(),
             (self.network.as_deref(), containers.proxies()),
         );
-        blueprint.mounts = mounts(workspace, &self.socket, "");
+        // Some actions start containers whose ports the job's steps then use.
+        let proxy = self.proxy.as_ref().filter(|_| self.steps.is_none());
+        let socket = proxy.map_or(&*self.socket, |proxy| proxy.socket());
+        blueprint.mounts = mounts(workspace, socket, "");
         blueprint.share = self.share;
         blueprint.mounts.extend(places.iter().map(|place| mount(&place.outside, &place.inside)));
         let mut made = containers.start_supervised(&engine, blueprint).await?;
@@ -492,6 +544,9 @@ impl JobContainers {
     pub(crate) async fn stop(self, workspace: &Workspace) {
         if let Some((_, lease, _)) = &self.job_scope {
             lease.detach_containers().await;
+        }
+        if let Some(proxy) = &self.proxy {
+            proxy.stop().await;
         }
         if let (Some(own), Some((Containers(_, Some(project)), ..))) =
             (&self.private_engine, &self.job_scope)
@@ -542,15 +597,48 @@ impl JobContainers {
     }
 }
 
+fn unix_address(socket: &Path) -> String {
+    format!("unix://{}", socket.display())
+}
+
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
 impl JobContainers {
-    /// Returns the engine's address in the format of `DOCKER_HOST`.
-    pub(crate) async fn address(&mut self) -> Result<String, PrepareError> {
+    /// Connects to the engine, and returns its address for commands on the machine, in the format of
+    /// `DOCKER_HOST`.
+    pub(crate) async fn address(&mut self, workspace: &Workspace) -> Result<String, PrepareError> {
         self.engine().await?;
-        Ok(format!("unix://{}", self.socket.display()))
+        Ok(self.own_address(workspace).unwrap_or_else(|| unix_address(&self.socket)))
+    }
+
+    /// Returns the variables that point steps on the machine to the job's own socket, if it has one.
+    pub(crate) fn engine_variables(&self, workspace: &Workspace) -> Vec<(String, String)> {
+        let Some(address) = self.own_address(workspace) else { return Vec::new() };
+        let variables = ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone()));
+        if self.private_engine.is_some() {
+            return variables
+                .into_iter()
+                .chain([LEGACY_BUILDER.map(str::to_owned).into()])
+                .collect();
+        }
+        // The machine's engine may be Docker, which the `podman` client cannot use.
+        let [docker, _podman] = variables;
+        vec![docker]
+    }
+
+    /// Returns the address of the job's own socket as steps see it, if they can connect to it.
+    fn own_address(&self, workspace: &Workspace) -> Option<String> {
+        if self.private_engine.is_none() && self.proxy.is_none() {
+            return None;
+        }
+        let socket = workspace.shared_file(JOB_SOCKET);
+        if socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
+            return Some(unix_address(&socket));
+        }
+        let is_linked = workspace.user().is_some() && workspace.namespaces().is_some();
+        is_linked.then(|| unix_address(Path::new(SOCKET_LINK)))
     }
 
     /// Whether the job has a private engine.

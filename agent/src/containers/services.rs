@@ -3,7 +3,9 @@
 //! As on GitHub, services are ordinary containers, so a step can restart a service or read its log.
 //! If the agent is killed, the next agent's sweep removes the services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::Docker;
@@ -22,7 +24,6 @@ use super::spec::options::{Options, split};
 use super::{ContainerRequest, Containers};
 use crate::actions::fetch::PrepareError;
 use crate::exec::limits::JobLimits;
-use crate::sandbox::listening::listening_of;
 
 /// How much of a service's log the engine keeps, and how much of its end appears in the job's log.
 const LOG_KEPT: &str = "10m";
@@ -53,6 +54,9 @@ const EXIT_DETECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Maximum amount of a health check's output that is reported, in bytes.
 const CHECK_BYTES_MAX: usize = 4 << 10;
+
+/// The state of a listening socket in `/proc/net/tcp`.
+const TCP_LISTEN: &str = "0A";
 
 /// A started service container.
 #[derive(Debug)]
@@ -153,9 +157,9 @@ impl Service {
     /// Waits briefly until the service listens on its ports, and returns whether it does. Workflows
     /// often assume that a service without a health check is up before the first step, because
     /// GitHub's runners are slow to reach that step.
-    async fn listens(&self) -> bool {
-        let (pid, until) = (self.pid().await, Instant::now() + LISTEN_TIMEOUT);
-        while let Some(is_open) = self.is_open(pid)
+    async fn listens(&self, proc: &Path) -> bool {
+        let (process, until) = (self.process_dir(proc).await, Instant::now() + LISTEN_TIMEOUT);
+        while let Some(is_open) = self.is_open(process.as_deref())
             && Instant::now() < until
         {
             if is_open {
@@ -166,23 +170,29 @@ impl Service {
         false
     }
 
-    async fn pid(&self) -> Option<i64> {
+    /// Returns the directory of the service's first process in `proc`.
+    async fn process_dir(&self, proc: &Path) -> Option<PathBuf> {
         let inspected = self.handle.engine.inspect_container(&self.handle.id, None).await;
-        inspected.ok().and_then(|about| about.state?.pid).filter(|pid| *pid > 0)
+        let pid = inspected.ok().and_then(|about| about.state?.pid).filter(|pid| *pid > 0)?;
+        Some(proc.join(pid.to_string()))
     }
 
     /// Whether the service currently listens on its ports, or `None` if the agent cannot inspect
     /// its sockets.
-    fn is_open(&self, pid: Option<i64>) -> Option<bool> {
-        let open = listening_of(pid?)?;
+    fn is_open(&self, process: Option<&Path>) -> Option<bool> {
+        let open = listening_ports(process?)?;
         Some(self.listens.iter().all(|some| some.iter().any(|port| open.contains(port))))
     }
 
     /// Waits until the health check passes or, if there is no check, until the service listens.
-    /// `say` writes to the job's log.
-    pub(super) async fn ready(&self, say: LogCallback<'_>) -> Result<(), PrepareError> {
+    /// `proc` is the `/proc` directory of the engine's PID namespace. `say` writes to the job's log.
+    pub(super) async fn ready(
+        &self,
+        proc: &Path,
+        say: LogCallback<'_>,
+    ) -> Result<(), PrepareError> {
         let Some(test) = health_command(&self.health) else {
-            let listens = self.listens().await;
+            let listens = self.listens(proc).await;
             let (mut how, until) =
                 (self.exit_description().await, Instant::now() + EXIT_DETECTION_TIMEOUT);
             while !listens && how.is_none() && Instant::now() < until {
@@ -213,14 +223,16 @@ impl Service {
             GITHUB_POLL_TIMES_S.into_iter().map(Duration::from_secs).find(|look| *look >= until);
         let until = Instant::now() + look.unwrap_or(until);
         let (mut rest, mut failures) = (FIRST_CHECK, 0);
-        let (pid, engines_first) = (self.pid().await, Instant::now() + interval.min(READY_MAX));
+        let process = self.process_dir(proc).await;
+        let engines_first = Instant::now() + interval.min(READY_MAX);
         loop {
             tokio::time::sleep(rest).await;
             // Until the engine's first check is due, a passing check counts only if the ports are
             // open. Database images initialize through a temporary server that passes the usual
             // health checks but opens no port. The engine's checks start a full interval later, so
             // they do not see that server.
-            let counts = Instant::now() >= engines_first || self.is_open(pid) != Some(false);
+            let counts =
+                Instant::now() >= engines_first || self.is_open(process.as_deref()) != Some(false);
             let failure = match tokio::time::timeout(timeout, check(&self.handle, &test)).await {
                 Ok(Ok(())) if counts => return Ok(()),
                 Ok(Ok(())) => None,
@@ -307,6 +319,18 @@ impl Service {
     pub(super) async fn stop(self) -> bool {
         self.handle.remove().await
     }
+}
+
+/// Returns the listening TCP ports in the network of a process, given its directory in `/proc`.
+fn listening_ports(process: &Path) -> Option<BTreeSet<u16>> {
+    let ipv4 = fs::read_to_string(process.join("net/tcp")).ok()?;
+    let ipv6 = fs::read_to_string(process.join("net/tcp6")).unwrap_or_default();
+    let ports = ipv4.lines().chain(ipv6.lines()).filter_map(|line| {
+        let fields = Vec::from_iter(line.split_ascii_whitespace());
+        let (_, port) = fields.get(1)?.rsplit_once(':')?;
+        u16::from_str_radix(port, 16).ok().filter(|_| fields.get(3) == Some(&TCP_LISTEN))
+    });
+    Some(ports.collect())
 }
 
 /// Returns the number in a value such as `5432/tcp`, or `None` for protocols other than TCP.

@@ -15,7 +15,7 @@ use crate::containers::text;
 const RESPONSE_TIMEOUT_S: u64 = 120;
 
 /// Timeout for a ping. A hung engine accepts connections but never responds.
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error message for a machine without a reachable engine.
 const NO_ENGINE_MESSAGE: &str = "no container engine is reachable; start Docker or the Podman socket, add this \
@@ -86,6 +86,12 @@ pub(crate) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
         }
     }
     Err(hangs.unwrap_or_else(|| NO_ENGINE_MESSAGE.to_owned()))
+}
+
+/// Whether `DOCKER_HOST` names an engine that is not behind a Unix socket. The agent cannot use such
+/// an engine, but steps can.
+pub(crate) fn is_remote() -> bool {
+    candidate_sockets().is_err()
 }
 
 /// Returns the socket paths to try.

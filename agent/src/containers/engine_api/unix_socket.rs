@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::fcntl::OFlag;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 use crate::exec::workspace::Workspace;
@@ -34,6 +34,8 @@ pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(File, PathBuf)> {
 pub(crate) fn listen_in(workspace: &Workspace, name: &str) -> io::Result<(PathBuf, UnixListener)> {
     let socket = workspace.host_path(&workspace.shared_file(name));
     let (_folder, place) = short_socket_path(&socket)?;
+    // An earlier job in the slot may have left a socket with this name.
+    let _ = fs::remove_file(&place);
     let listener = UnixListener::bind(place)?;
     if let Some((_, group)) = workspace.user() {
         // Grant access through the group, because root in a container may be a different user on
@@ -53,22 +55,36 @@ pub(crate) async fn serve<S, F>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
+    let proxy = move |mut inside: UnixStream| {
+        let outside = connect();
+        async move {
+            if let Ok(mut outside) = outside.await {
+                let _ = tokio::io::copy_bidirectional(&mut inside, &mut outside).await;
+            }
+        }
+    };
+    accept(listener, connections_max, proxy).await;
+}
+
+/// Accepts connections forever, and runs `handle` for each in its own task.
+pub(crate) async fn accept<F>(
+    listener: UnixListener,
+    connections_max: usize,
+    handle: impl Fn(UnixStream) -> F,
+) where
+    F: Future<Output = ()> + Send + 'static,
+{
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         if connections.len() >= connections_max {
             connections.join_next().await;
         }
-        let Ok((mut inside, _)) = listener.accept().await else {
+        let Ok((client, _)) = listener.accept().await else {
             // The process has probably run out of file descriptors.
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let outside = connect();
-        connections.spawn(async move {
-            if let Ok(mut outside) = outside.await {
-                let _ = tokio::io::copy_bidirectional(&mut inside, &mut outside).await;
-            }
-        });
+        connections.spawn(handle(client));
     }
 }

@@ -12,12 +12,15 @@
 //!   the job's behalf.
 //! - The job can replace the process that listens on the engine's socket, so the agent's client
 //!   limits the size and duration of the engine's responses.
+//! - The engine joins the job's network and sees the job's directories at the job's paths. Published
+//!   ports, `--network host` and bind mounts therefore need no translation.
 //! - The cost is that every job pulls its images again.
 //! - Workflows expect Docker, so the agent makes up for Podman's differences: health checks,
 //!   containers that run as `$(id -u)` (`runtime.sh`), plain HTTP registries on localhost, and the
 //!   path of the machine's Docker socket.
 
 mod health_checks;
+mod registries;
 pub(crate) mod rootless_podman;
 
 use std::collections::VecDeque;
@@ -29,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bollard::Docker;
-use steading_base::blocking;
+use steading_base::{blocking, format_error_chain};
 use steading_cas::remove_tree;
 use steading_model::FailureClass;
 use tokio::net::{UnixListener, UnixStream};
@@ -42,10 +45,11 @@ use super::engine_api::network::proxies;
 use super::engine_api::unix_socket::{serve, short_socket_path};
 use super::image::eviction::TrackedImages;
 use crate::actions::fetch::PrepareError;
+use crate::exec::isolation::{Network, Root, Spec, View};
 use crate::exec::limits::{Confinement, SlotCgroup};
-use crate::exec::mount_namespace::View;
 use crate::exec::supervisor::{LeaseHandle, Supervisor};
 use crate::exec::uids;
+use crate::network::JobNetwork;
 use crate::process::{Command, OutputSink, Stream};
 use health_checks::run_health_checks;
 use rootless_podman::SOCKET;
@@ -89,6 +93,9 @@ pub(crate) struct PrivateEngineSpec {
     pub(crate) processes: Option<u32>,
     /// The job's mounts, plus the mounts that the engine needs.
     pub(crate) view: View,
+    pub(crate) network: JobNetwork,
+    /// The files that configure name resolution in that network, with their contents.
+    pub(crate) network_files: Vec<(PathBuf, String)>,
     /// The job's lease. `None` when the agent only tests whether an engine can start.
     pub(crate) lease: Option<LeaseHandle>,
 }
@@ -112,6 +119,8 @@ struct Engine {
     /// The outcome of startup, and a token that is cancelled once the outcome is known.
     start_result: OnceLock<Result<Docker, String>>,
     settled: CancellationToken,
+    /// The host's process ID of the init process of the engine's namespaces.
+    init: OnceLock<u32>,
     /// Cancelled to stop the engine.
     stop_requested: CancellationToken,
 }
@@ -132,6 +141,7 @@ impl PrivateEngine {
             start_requested: wanted,
             start_result: begun,
             settled,
+            init: OnceLock::new(),
             stop_requested: over,
         });
         let asked = Arc::clone(&engine);
@@ -165,6 +175,16 @@ impl PrivateEngine {
     /// Returns the socket that the job's clients connect to.
     pub(crate) fn socket(&self) -> PathBuf {
         self.engine.spec.socket.clone()
+    }
+
+    /// Whether the engine publishes ports in a network that only this job uses.
+    pub(super) fn has_own_network(&self) -> bool {
+        self.engine.spec.network.is_own()
+    }
+
+    /// Returns the `/proc` directory of the engine's PID namespace, once the engine has started.
+    pub(super) fn proc_dir(&self) -> Option<PathBuf> {
+        self.engine.init.get().map(|init| format!("/proc/{init}/root/proc").into())
     }
 
     /// Returns the cgroup of the engine and its containers.
@@ -245,12 +265,19 @@ impl Engine {
             () = self.stop_requested.cancelled() => return "the engine was never used".to_owned(),
         }
         let failed = |why: &str| format!("cannot start the job's container engine: {}", why.trim());
-        let PrivateEngineSpec { program, marks, confinement, view, lease, .. } = &self.spec;
+        let PrivateEngineSpec { program, marks, confinement, network, lease, .. } = &self.spec;
         let mut supervisor = match Supervisor::start(program, marks, confinement) {
             Ok(supervisor) => supervisor,
             Err(error) => return failed(&error.to_string()),
         };
-        supervisor.set_view(Some(view.clone()));
+        match supervisor.isolate(self.namespaces()).await {
+            Ok(namespaces) => self.init.get_or_init(|| namespaces.init()),
+            Err(error) => {
+                let _ = supervisor.stop().await;
+                return failed(&format_error_chain(&error));
+            }
+        };
+        network.forward_urls(blocking(registries::configured_urls).await.unwrap_or_default()).await;
         if let Some(lease) = lease {
             lease.attach_container(supervisor.lease().for_service()).await;
         }
@@ -283,6 +310,20 @@ impl Engine {
             );
         }
         failed(&String::from_utf8_lossy(said.0.make_contiguous()))
+    }
+
+    fn namespaces(&self) -> Spec {
+        let PrivateEngineSpec { dir, view, network, network_files, .. } = &self.spec;
+        Spec {
+            // The engine's own directory is writable for the job's containers, so use a sibling.
+            dir: dir.with_extension("ns"),
+            view: view.clone(),
+            root: Root::default(),
+            files: network_files.clone(),
+            network: network.init().map_or(Network::Host, Network::Join),
+            // Podman keeps locks in `/dev/shm`, which must not reach the slot's next job.
+            own_processes: true,
+        }
     }
 
     fn command(&self) -> Result<Command, String> {

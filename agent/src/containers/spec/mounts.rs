@@ -77,13 +77,11 @@ pub(crate) fn to_step_path(workspace: &Workspace, path: &Path) -> PathBuf {
 /// Returns the default mounts: the job's directories at their host paths and at GitHub's paths, and
 /// the engine's socket.
 pub(crate) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> Vec<Mount> {
-    // Mount each directory separately. Their parent is private on the host, but must be readable by
-    // all users in the container.
-    let mut mounts: Vec<Mount> = workspace
-        .container_mount_dirs()
-        .iter()
-        .map(|folder| mount(folder, &text(folder)))
-        .collect();
+    // Mount the job's directory as a whole, because `rename` and hard links do not cross mounts.
+    // The shared files get a mount of their own, so that the container cannot replace them.
+    let [shared_files, ..] = workspace.container_mount_dirs();
+    let dirs = [workspace.root(), &shared_files];
+    let mut mounts = Vec::from(dirs.map(|dir| mount(dir, &text(dir))));
     mounts.push(mount(socket, SOCKET));
     if let Some((_, name)) = repository.split_once('/') {
         mounts.push(mount(&workspace.dir(), &format!("/__w/{name}/{name}")));
@@ -92,24 +90,35 @@ pub(crate) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> 
     mounts
 }
 
-/// Translates the sources of a workflow's mounts from the paths that steps see to host paths. The
-/// standard Docker socket maps to the job's engine, which matches the behaviour on GitHub.
+/// Applies [`resolve_mount_source`] to all of a container's mounts.
 pub(crate) fn resolve_mount_sources(host: &mut HostConfig, workspace: &Workspace, socket: &Path) {
-    let found = |from: &str| match ENGINES.contains(&from) {
-        true => text(socket),
-        // GitHub's runner resolves relative paths against the workspace.
-        false => match Path::new(from).strip_prefix(".") {
-            Ok(below) => text(&workspace.host_path(&workspace.step_paths().workspace.join(below))),
-            Err(_) => text(&workspace.host_path(Path::new(from))),
-        },
-    };
+    let resolve = |source: &str| resolve_mount_source(source, workspace, socket);
     for bind in host.binds.iter_mut().flatten() {
-        if let Some((from, to)) = bind.split_once(':') {
-            *bind = format!("{}:{to}", found(from));
-        }
+        *bind = map_bind_source(bind, resolve);
     }
     let sources = host.mounts.iter_mut().flatten().filter_map(|mount| mount.source.as_mut());
-    sources.for_each(|from| *from = found(from));
+    sources.for_each(|source| *source = resolve(source));
+}
+
+/// Translates the source of a mount from the path that steps see to the host's path. The standard
+/// Docker socket maps to `socket`, the job's engine, which matches the behaviour on GitHub.
+pub(crate) fn resolve_mount_source(source: &str, workspace: &Workspace, socket: &Path) -> String {
+    if ENGINES.contains(&source) {
+        return text(socket);
+    }
+    // GitHub's runner resolves relative paths against the workspace.
+    match Path::new(source).strip_prefix(".") {
+        Ok(below) => text(&workspace.host_path(&workspace.step_paths().workspace.join(below))),
+        Err(_) => text(&workspace.host_path(Path::new(source))),
+    }
+}
+
+/// Applies `map` to the source in `SOURCE:TARGET[:OPTIONS]`.
+pub(crate) fn map_bind_source(bind: &str, map: impl Fn(&str) -> String) -> String {
+    match bind.split_once(':') {
+        Some((source, rest)) => format!("{}:{rest}", map(source)),
+        None => bind.to_owned(),
+    }
 }
 
 pub(crate) fn mount(from: &Path, to: &str) -> Mount {

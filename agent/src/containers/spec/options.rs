@@ -214,8 +214,11 @@ impl Options {
     pub(crate) fn reaches_machine(&self) -> bool {
         let Some(host) = &self.body.host_config else { return false };
         let mut name_and_value = host.extra_hosts.iter().flatten();
-        name_and_value.any(|name| name.ends_with(":host-gateway"))
-            || host.network_mode.as_deref() == Some("host")
+        name_and_value.any(|name| name.ends_with(":host-gateway")) || self.uses_host_network()
+    }
+
+    pub(crate) fn uses_host_network(&self) -> bool {
+        self.body.host_config.as_ref().and_then(|host| host.network_mode.as_deref()) == Some("host")
     }
 
     /// Returns the fixed host ports that the container publishes.

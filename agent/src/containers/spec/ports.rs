@@ -81,7 +81,16 @@ impl Port {
 /// Returns the fixed host ports in `bindings`.
 pub(crate) fn fixed_host_ports(bindings: Option<&PortMap>) -> Vec<u16> {
     let all = bindings.into_iter().flat_map(|bindings| bindings.values().flatten().flatten());
-    all.filter_map(|binding| binding.host_port.as_ref()?.parse().ok()).collect()
+    let ports = all.filter_map(|binding| binding.host_port.as_ref()?.parse().ok());
+    // Port 0 lets the engine choose.
+    ports.filter(|port| *port != 0).collect()
+}
+
+/// Returns the log line of a job that waits for `port`. `holder` is the other job's name, if it may
+/// be shown.
+pub(crate) fn waiting_message(port: u16, holder: Option<&str>) -> String {
+    let holder = holder.map_or_else(|| "another job".to_owned(), |name| format!("job `{name}`"));
+    format!("Waiting for port {port}, which is in use by {holder} on this machine")
 }
 
 /// Tracks which job holds each host port. Clones share the state.
@@ -108,13 +117,6 @@ pub(crate) struct PortReservation {
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl PortReservations {
-    /// Whether a job of this or another agent holds `port`.
-    pub(crate) fn is_taken(&self, port: u16) -> bool {
-        let lock = lock_dir().and_then(|it| File::open(it.join(port.to_string())).ok());
-        self.0.taken.lock().contains_key(&port)
-            || lock.is_some_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
-    }
-
     /// Waits until all `ports` are free, and reserves them for the job `who`. No port is held while
     /// waiting, which prevents deadlocks. `wait` is called with the contested port and the name of
     /// its holder.

@@ -157,7 +157,7 @@ async fn build(
         ))
     })?;
     let mut env = host.machine.environment.clone();
-    let address = host.containers.address().await.map_err(failed)?;
+    let address = host.containers.address(state.workspace).await.map_err(failed)?;
     env.extend(ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone())));
     // Put the ID file in the temporary directory, which the builder's user can write to.
     let temp = &state.workspace.step_paths().temp;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use steading_base::{blocking, now_ms};
@@ -18,30 +18,24 @@ use steading_workflow::job::StepSpec;
 use crate::actions::fetch::{PrepareError, RunPins};
 use crate::config::ContainersSetting;
 use crate::containers::{
-    ENGINE_MOUNT_POINT, ENGINE_VARIABLES, JobContainerRequests, JobContainers, LEGACY_BUILDER,
-    PrivateEngineSpec,
+    ENGINE_MOUNT_POINT, JOB_SOCKET, JobContainerRequests, JobContainers, PrivateEngineSpec,
+    SOCKET_LINK, is_remote_engine,
 };
+use crate::exec::isolation::View;
 use crate::exec::limits::{Confinement, JobLimits};
-use crate::exec::mount_namespace::View;
 use crate::exec::supervisor::LeaseHandle;
 use crate::exec::uids::SUBORDINATE_SLOTS;
 use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;
+use crate::network::JobNetwork;
 use crate::runner::{JobEnd, Secrets, evaluate_containers};
 use crate::session::Agent;
 use crate::session::host::orphans::TRACKING_VARIABLE;
 use crate::session::leases::HeldLease;
 use crate::session::offered_job::Job;
 
-/// File name of the private engine's socket in the job's shared directory.
-const SOCKET: &str = "docker.sock";
-
 /// GitHub's name for the stage that starts a job's containers.
 const STAGE: &str = "Initialize containers";
-
-/// The socket of the machine's engine. The path contains no symlink, because the private engine's
-/// socket is mounted over it.
-const HOST_ENGINE_SOCKET: &str = "/run/docker.sock";
 
 /// The slot index used to test whether private engines work. It is the last index with subordinate
 /// user IDs, and no agent has that many slots.
@@ -66,43 +60,37 @@ pub(crate) async fn containers(
     (of, slot, share): (v1::Lease, u32, Option<JobLimits>),
     workspace: &Workspace,
     lease: LeaseHandle,
+    network: &JobNetwork,
 ) -> io::Result<JobContainers> {
-    let user = workspace.user();
-    if agent.config.containers == ContainersSetting::None {
+    let setting = agent.config.containers;
+    let is_undetected =
+        setting == ContainersSetting::PrivateEngineIfAvailable && !agent.has_containers();
+    if setting == ContainersSetting::None || is_undetected {
         return Ok(JobContainers::default());
     }
     let pins = RunPins { agents: agent.agents.clone(), lease: of };
     let containers = JobContainers::new(agent.containers.clone(), lease.clone(), pins, share);
-    let (ContainersSetting::PrivateEngine, Some((user, _))) = (agent.config.containers, user)
-    else {
-        return Ok(containers);
-    };
-    let view = view_of(agent, workspace).unwrap_or_default();
-    let socket = workspace.host_path(&workspace.shared_file(SOCKET));
-    containers
-        .with_private_engine(
-            private_engine_spec(agent, (slot, user), socket, view, Some(lease)).await?,
-        )
-        .await
-}
-
-/// Returns the mounts for the job's mount namespace. If the job has a private engine, its socket is
-/// also mounted at the standard Docker socket path.
-pub(crate) fn view_of(agent: &Agent, workspace: &Workspace) -> Option<View> {
-    let view = workspace.view();
-    let has_own =
-        agent.config.containers == ContainersSetting::PrivateEngine && workspace.user().is_some();
-    // The path may be a directory, because Docker creates one when a mount source is missing.
-    if !has_own || Path::new(HOST_ENGINE_SOCKET).is_dir() {
-        return view;
+    if setting == ContainersSetting::HostEngine {
+        // A job without namespaces has the engine's paths and network, so it needs no proxy.
+        if workspace.namespaces().is_none() || is_remote_engine() {
+            return Ok(containers);
+        }
+        return containers.with_proxy(workspace, network);
     }
+    let Some((user, _)) = workspace.user() else { return Ok(containers) };
+    let socket = workspace.host_path(&workspace.shared_file(JOB_SOCKET));
     let job = workspace.root().to_owned();
-    let mut view = view.unwrap_or_else(|| View { job, ..View::default() });
-    let socket = workspace.host_path(&workspace.shared_file(SOCKET));
-    view.folders.push((socket, HOST_ENGINE_SOCKET.into()));
-    Some(view)
+    let mut view = workspace.view().unwrap_or_else(|| View { job, ..View::default() });
+    // Steps may mount the standard socket into their containers.
+    view.links.push((SOCKET_LINK.into(), socket.clone()));
+    let mut spec = private_engine_spec(agent, (slot, user), socket, view, Some(lease)).await?;
+    if network.is_own() {
+        (spec.network, spec.network_files) = (network.clone(), agent.networks.files());
+    }
+    containers.with_private_engine(spec).await
 }
 
+/// Describes a private engine in the host's network.
 async fn private_engine_spec(
     agent: &Agent,
     (slot, user): (u32, u32),
@@ -133,6 +121,8 @@ async fn private_engine_spec(
         },
         processes: agent.config.limits.map(|limits| limits.processes),
         view,
+        network: JobNetwork::default(),
+        network_files: Vec::new(),
         lease,
     })
 }
@@ -164,13 +154,14 @@ impl Agent {
     ///
     /// A message for the operator that explains the failure.
     pub(crate) async fn probe_containers(&self) -> Result<(), String> {
-        let (machine, slots) = (self.config.resources, self.config.slots);
-        let share =
-            self.config.limits.map(|it| JobLimits::new(it, Resources::default(), machine, slots));
+        let machine = self.config.resources;
+        let share = self.config.limits.map(|it| JobLimits::new(it, Resources::default(), machine));
         match self.config.containers {
             ContainersSetting::None => Ok(()),
             ContainersSetting::HostEngine => self.containers.probe_host_engine(share).await,
-            ContainersSetting::PrivateEngine => self.probe_private_engine(share).await,
+            ContainersSetting::PrivateEngine | ContainersSetting::PrivateEngineIfAvailable => {
+                self.probe_private_engine(share).await
+            }
         }
     }
 
@@ -178,7 +169,7 @@ impl Agent {
     async fn probe_private_engine(&self, share: Option<JobLimits>) -> Result<(), String> {
         let Some((user, _)) = self.config.user.slot_user(PROBE_SLOT) else { return Ok(()) };
         let view = View { job: self.config.data_dir.clone(), ..View::default() };
-        let socket = self.config.data_dir.join(SOCKET);
+        let socket = self.config.data_dir.join(JOB_SOCKET);
         let spec = private_engine_spec(self, (PROBE_SLOT, user), socket.clone(), view, None).await;
         let spec = spec.map_err(|error| format!("cannot create a container engine: {error}"))?;
         let outcome = self.containers.probe_private_engine(spec, share).await;
@@ -187,16 +178,12 @@ impl Agent {
     }
 }
 
-/// Returns the environment variables that point steps on the host to the job's private engine, if
-/// it has one.
-pub(crate) fn private_engine_variables(
+/// Returns the environment variables that point steps on the machine to the job's engine.
+pub(crate) fn engine_variables(
     containers: &JobContainers,
     workspace: &Workspace,
-) -> impl Iterator<Item = (String, String)> {
-    let socket = format!("unix://{}", workspace.shared_file(SOCKET).display());
-    let engine = ENGINE_VARIABLES.map(|name| (name.to_owned(), socket.clone()));
-    let builder = LEGACY_BUILDER.map(str::to_owned).into();
-    engine.into_iter().chain([builder]).filter(|_| containers.has_private_engine())
+) -> Vec<(String, String)> {
+    containers.engine_variables(workspace)
 }
 
 /// Starts the job's containers, and makes the steps' user the owner of the job's directories. As on
@@ -209,6 +196,7 @@ pub(crate) async fn start_containers(
     logs: &JobLogs,
 ) -> (Workspace, Result<(), JobEnd>) {
     containers.secrets = Secrets::of(&job.secrets);
+    containers.set_log(&job.spec.name, logs);
     if job.spec.container.is_none() && job.spec.services.is_empty() {
         return (workspace, Ok(()));
     }

@@ -268,7 +268,7 @@ impl Step<'_> {
             }
         }
         let mut env = self.environment.clone();
-        let address = self.containers.address().await.map_err(|it| it.message)?;
+        let address = self.containers.address(self.workspace).await.map_err(|it| it.message)?;
         env.extend(ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone())));
         let script = "exec \"$(command -v docker || command -v podman || echo docker)\" build -q -f \"$0\" .";
         let command = Command {

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 
 use crate::containers::farm_failures::{FAILOVER_TIMEOUT, Farm, UnrelatedResources};
 use crate::containers::{ENGINE_TIMEOUT, Engine, IMAGE};
-use crate::support::{TestDir, tool, wait_for};
+use crate::support::{TestDir, job_visible_dir, tool, wait_for};
 
 #[test]
 #[ignore = "slow; `.ci/extended` runs it"]
@@ -64,9 +64,7 @@ fn failed_host_job_reports_that_its_service_engine_restarted() {
     let services = format!(
         "services: {{db: {{image: '{IMAGE}', command: sleep 1000}}}}\n    timeout-minutes: 1.5"
     );
-    // Use `/var/lib` because jobs have private temporary directories. This test needs root anyway
-    // to start an engine.
-    let shared = tempfile::tempdir_in("/var/lib").unwrap();
+    let shared = job_visible_dir();
     let go = shared.path().join("go");
     let step =
         format!("- run: echo begun; until [ -e {} ]; do sleep 0.05; done; false", go.display());

@@ -1,6 +1,7 @@
 //! Tests job containers, service containers and Docker actions on the container engine that CI
 //! provides.
 
+mod docker_in_steps;
 mod engine_crash;
 mod farm_failures;
 mod mounts_and_services;

@@ -339,7 +339,8 @@ fn job_with_invalid_service_options_still_waits_for_its_port() {
         run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
     let (first, second) = (TestDir::empty(), TestDir::empty());
-    let waits = format!("- run: cat </dev/tcp/127.0.0.1/{}", gate.local_addr().unwrap().port());
+    let gate_port = gate.local_addr().unwrap().port();
+    let waits = format!("- run: cat </dev/tcp/host.steading.internal/{gate_port}");
     let has_it = run(&first, "--health-cmd true --health-interval 1s", &waits);
     let held = gate.accept().unwrap();
     let mut broken = run(&second, "--no-such-option", "- {if: failure(), run: echo cleans up}");

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use steading_capabilities::skip;
 
 use crate::containers::farm_failures::coordinator;
-use crate::containers::{ENGINE_TIMEOUT, root};
+use crate::containers::{ENGINE_TIMEOUT, docker_in_steps, root};
 use crate::support::{CommandOutput, TestDir, registry, tool, wait_for};
 
 /// A farm whose agent has Podman, plus a registry that serves the test image.
@@ -27,6 +27,10 @@ struct Farm {
 
 impl Farm {
     fn new() -> Option<Self> {
+        Self::with_options(&["--containers", "shared"])
+    }
+
+    fn with_options(agent_options: &[&str]) -> Option<Self> {
         let with_podman = tool("STEADING_PODMAN", "podman")?;
         let place = TestDir::empty();
         let registry = registry::serve(root().path());
@@ -42,7 +46,7 @@ impl Farm {
         let mut agent = Command::new("sh");
         agent.args(["-c", "exec \"$@\" 3</dev/null", "sh"]).arg(with_podman);
         agent.arg(stead.get_program()).args(stead.get_args()).current_dir(place.path());
-        agent.args(["--name", "a", "--slots", "2", "--containers", "shared"]);
+        agent.args(["--name", "a", "--slots", "2"]).args(agent_options);
         agent.args(["--actions", "*=/none/{owner}/{repo}"]);
         let agent = agent.env("CONTAINERS_REGISTRIES_CONF", settings).spawn().unwrap();
         Some(Self { place, endpoint, image: format!("{registry}/it:1"), coordinator, agent })
@@ -58,11 +62,12 @@ impl Farm {
         submit
     }
 
-    /// Returns the command lines of the job processes still on this machine. A job process is
-    /// recognized by the agent's work directory in its mount table.
+    /// Returns the command lines of the processes of private engines and their containers. Such a
+    /// process has a mount from the engine's directory.
     fn left(&self) -> Vec<String> {
         let name = self.place.path().file_name().unwrap().display();
-        let (name, all) = (format!("{name}/agent/work"), fs::read_dir("/proc").unwrap().flatten());
+        let (name, all) =
+            (format!("{name}/agent/work/engines"), fs::read_dir("/proc").unwrap().flatten());
         let read = |one: &fs::DirEntry, what| fs::read_to_string(one.path().join(what));
         let sees = |one: &fs::DirEntry| read(one, "mountinfo").is_ok_and(|it| it.contains(&name));
         all.filter(sees).filter_map(|one| read(&one, "cmdline").ok()).collect()
@@ -89,11 +94,12 @@ fn containers_services_and_images_are_the_job_s_alone() {
     runs-on: ubuntu-latest
     container: {image: 'IMAGE', options: --user app}
     services:
-      web: {image: 'IMAGE', ports: [8080], command: SERVE}
+      web: {image: 'IMAGE', ports: ['8081:8080'], command: SERVE}
     steps:
       - uses: actions/checkout@v6
       - run: |
           id; cat a.c; echo \"served from $(nc web 8080 < /dev/null)\"
+          test ${{ job.services.web.ports['8080'] }} = 8081
           mkdir out; echo made > out/it; chmod 700 out
       - uses: ./act
       - {background: true, uses: 'docker://IMAGE', with: {args: cat /proc/self/uid_map}}
@@ -125,6 +131,27 @@ fn containers_services_and_images_are_the_job_s_alone() {
     // root on the host.
     assert!(!said.out.contains("4294967295"), "{said}");
     assert!(farm.left().is_empty(), "{:?}", farm.left());
+}
+
+#[test]
+fn default_agent_detects_podman_and_jobs_publish_the_same_ports() {
+    let Some(farm) = Farm::with_options(&[]) else { return };
+    farm.place.write("src/a", "");
+    let jobs = format!(
+        "  a:
+    runs-on: ubuntu-latest
+    strategy: {{matrix: {{n: [1, 2]}}}}
+    services:
+      web: {{image: 'IMAGE', ports: ['81:80'], command: busybox httpd -f -h /etc}}
+    steps:
+      - run: docker run --rm --network host IMAGE busybox wget -Y off -O - http://127.0.0.1:81/where
+      {}
+",
+        docker_in_steps::step("IMAGE", 80)
+    );
+    let output = CommandOutput::of(farm.submit(&jobs).output().unwrap());
+    assert!(!output.out.contains("Waiting for port"), "{output}");
+    docker_in_steps::assert_step_succeeded(output, 2);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::containers::farm_failures::{FAILOVER_TIMEOUT, coordinator};
 use crate::support::{TestDir, job_visible_dir};
 
 /// Stops a process even if the test fails.
-struct Running(Child);
+pub(super) struct Running(pub(super) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
