@@ -1,15 +1,14 @@
 //! Opens files on behalf of a job, with only the access that the job's steps have.
 //!
 //! As on GitHub, an artifact may come from any path on the machine, and the agent can read more
-//! than the job's user. The agent therefore checks that user's permissions for every file. It never
-//! opens devices or sockets.
+//! than the job's user. The agent therefore resolves paths in the job's own root directory, and
+//! checks that user's permissions for every file. It never opens devices or sockets.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat, readlinkat};
@@ -23,9 +22,10 @@ const LINKS_MAX: u32 = 40;
 
 const READ: OFlag = OFlag::O_RDONLY.union(OFlag::O_NOCTTY).union(OFlag::O_CLOEXEC);
 
-/// Opens the file or directory at the host path `path`, following symlinks. Returns `None` if there
-/// is neither. The target must be visible to the job, and readable by the job's user if the job has
-/// a dedicated user.
+const LOOK_UP: OFlag = OFlag::O_PATH.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
+
+/// Opens the file or directory that steps see at the absolute `path`, following symlinks. Returns
+/// `None` if there is neither. If the job has a dedicated user, that user must be able to read it.
 pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<OwnedFd>> {
     match find(workspace, path).and_then(|found| read(&found)) {
         Ok(opened) => Ok(opened),
@@ -34,12 +34,14 @@ pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<
     }
 }
 
-/// Like `open_for`, but returns `None` unless the target is inside the job's directories. Symlinks
-/// may refer to those directories by the paths that steps see.
+/// Like `open_for`, but returns `None` unless the target is inside the job's directories.
 pub(crate) fn open_within_job(workspace: &Workspace, path: &Path) -> io::Result<Option<File>> {
     let Some(opened) = open_for(workspace, path)? else { return Ok(None) };
     let place = std::fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
-    Ok(place.starts_with(workspace.root().canonicalize()?).then(|| opened.into()))
+    let place = workspace.host_path(&place);
+    let is_inside =
+        place.starts_with(workspace.root()) || place.starts_with(workspace.root().canonicalize()?);
+    Ok(is_inside.then(|| opened.into()))
 }
 
 /// Applies the permissions and the mounts of the job's steps.
@@ -51,11 +53,12 @@ impl UserView for Workspace {
     }
 
     fn is_redirected(&self, place: &Path) -> bool {
-        self.host_path(place) != place
+        // Directories that were opened in the job's root already have the job's mounts below them.
+        self.namespaces().is_none() && self.host_path(place) != place
     }
 
     fn follow(&self, folder: &Path, target: &Path) -> io::Result<Option<OwnedFd>> {
-        open_for(self, &self.host_path(&folder.join(target)))
+        open_for(self, &folder.join(target))
     }
 }
 
@@ -70,26 +73,22 @@ fn read(found: &OwnedFd) -> Result<Option<OwnedFd>, Errno> {
 }
 
 /// Resolves `path` one component at a time. A plain `open` would check the agent's permissions and
-/// resolve symlinks in the agent's mount namespace, not the job's.
+/// resolve absolute symlinks in the agent's root directory.
 fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
-    let step = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    // Start at the job's root if possible. The job can access its own directories regardless of the
-    // permissions of their ancestors.
-    let begin = |path: &Path| match path.strip_prefix(workspace.root()) {
-        Ok(inside) => Ok((open(workspace.root(), step, Mode::empty())?, inside.to_owned())),
-        Err(_) => open("/", step, Mode::empty()).map(|root| (root, path.to_owned())),
-    };
-    let (mut at, path) = begin(path)?;
-    let mut ahead: Vec<_> = names(&path).map(OsStr::to_owned).collect();
-    ahead.reverse();
-    let (mut links, job) = (0, std::fs::metadata(workspace.root()).map(|it| it.ino()).ok());
+    let identity = |about: &FileStat| (about.st_dev, about.st_ino);
+    let root = workspace.namespaces().map(|it| fstat(it.root())).transpose()?;
+    let (mut at, path) = start(workspace, path)?;
+    let mut ahead: Vec<_> = names(&path).rev().map(OsStr::to_owned).collect();
+    let mut links = 0;
     while let Some(name) = ahead.pop() {
         let about = fstat(&at)?;
-        let is_job = Some(about.st_ino) == job;
-        if !is_job && !workspace.user().is_none_or(|user| has_permission(&about, user, 0o1)) {
+        if !workspace.user().is_none_or(|user| has_permission(&about, user, 0o1)) {
             return Err(Errno::EACCES);
         }
-        let next = openat(&at, name.as_os_str(), step, Mode::empty())?;
+        if name == ".." && root.as_ref().map(identity) == Some(identity(&about)) {
+            continue;
+        }
+        let next = openat(&at, name.as_os_str(), LOOK_UP, Mode::empty())?;
         if fstat(&next)?.st_mode & SFlag::S_IFMT.bits() != SFlag::S_IFLNK.bits() {
             at = next;
             continue;
@@ -98,26 +97,30 @@ fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
         if links > LINKS_MAX {
             return Err(Errno::ELOOP);
         }
-        let target = readlinkat(&next, "")?;
-        let mut target = Path::new(&target).to_owned();
+        let mut target = PathBuf::from(readlinkat(&next, "")?);
         if target.is_absolute() {
-            (at, target) = begin(&workspace.host_path(&target))?;
+            (at, target) = start(workspace, &target)?;
         }
-        let names: Vec<_> = names(&target).map(OsStr::to_owned).collect();
-        ahead.extend(names.into_iter().rev());
+        ahead.extend(names(&target).rev().map(OsStr::to_owned));
     }
-    if !workspace.may_read(&fstat(&at)?) {
-        return Err(Errno::EACCES);
-    }
-    let place = format!("/proc/self/fd/{}", at.as_raw_fd());
-    let place = std::fs::read_link(place).map_err(|_| Errno::ENOENT)?;
-    if workspace.is_redirected(&place) {
-        return Err(Errno::ENOENT);
-    }
-    Ok(at)
+    if workspace.may_read(&fstat(&at)?) { Ok(at) } else { Err(Errno::EACCES) }
 }
 
-fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
+/// Returns the directory at which the lookup of an absolute path starts, and the rest of the path.
+fn start(workspace: &Workspace, path: &Path) -> Result<(OwnedFd, PathBuf), Errno> {
+    if let Some(namespaces) = workspace.namespaces() {
+        return Ok((openat(namespaces.root(), ".", LOOK_UP, Mode::empty())?, path.to_owned()));
+    }
+    // A container reaches the job's directory regardless of the permissions of its ancestors.
+    let path = workspace.host_path(path);
+    let (dir, rest) = match path.strip_prefix(workspace.root()) {
+        Ok(inside) => (workspace.root(), inside),
+        Err(_) => (Path::new("/"), path.as_path()),
+    };
+    Ok((open(dir, LOOK_UP, Mode::empty())?, rest.to_owned()))
+}
+
+fn names(path: &Path) -> impl DoubleEndedIterator<Item = &OsStr> {
     path.components().filter_map(|part| match part {
         Component::Normal(name) => Some(name),
         Component::ParentDir => Some(OsStr::new("..")),

@@ -18,7 +18,7 @@ use super::upload::Upload;
 
 pub(super) async fn find(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (payload, encoding) = read::<FindRequest>(request).await?;
-    let keys = (payload.key, payload.restore_keys, payload.version);
+    let keys = (payload.key, payload.restore_keys, caller.cache_version(payload.version));
     let found = caches::find(&caller.api, &caller.job, keys).await?;
     let response = found.map(|found| FindResponse {
         ok: true,
@@ -30,17 +30,16 @@ pub(super) async fn find(caller: Caller, request: Request) -> Result<Response, A
 
 pub(super) async fn create(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (payload, encoding) = read::<CreateRequest>(request).await?;
-    let number = caller.api.begin(&caller.job, payload.key, payload.version).await?;
+    let version = caller.cache_version(payload.version);
+    let number = caller.api.begin(&caller.job, payload.key, version).await?;
     let signed_upload_url = caller.signed_url(&format!("blobs/{number}"));
     Ok(encoding.write(&CreateResponse { ok: true, signed_upload_url }))
 }
 
-pub(super) async fn finalize(
-    Caller { api, job, .. }: Caller,
-    request: Request,
-) -> Result<Response, ApiError> {
+pub(super) async fn finalize(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let (payload, encoding) = read::<FinishRequest>(request).await?;
-    let name = (payload.key, payload.version);
+    let name = (payload.key, caller.cache_version(payload.version));
+    let Caller { api, job, .. } = caller;
     let size = Some(payload.size_bytes as u64);
     // Match on the size too, because the job may have several uploads for the same key.
     let is_this_upload = |upload: &Upload| upload.name == name && upload.size() == size;

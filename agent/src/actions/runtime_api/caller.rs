@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
-use axum::http::header::{AUTHORIZATION, HOST, HeaderName};
+use axum::http::header::{AUTHORIZATION, HOST, HeaderName, USER_AGENT};
 use axum::http::request::Parts;
 
 use super::http_helpers::{ApiError, parameter};
@@ -17,6 +17,8 @@ pub(super) struct Caller {
     pub(super) job: Arc<RegisteredJob>,
     /// The server's address as the client sees it.
     host: String,
+    /// Whether the client is the `@actions/cache` library.
+    is_cache_toolkit: bool,
 }
 
 /// A job that presented one of its signed URLs.
@@ -33,6 +35,18 @@ impl Caller {
     /// Turns a path on this server into a URL that is signed with the job's secret.
     pub(super) fn signed_url(&self, path: &str) -> String {
         format!("http://{}/{path}?sig={}", self.host, self.job.secret)
+    }
+
+    /// Returns the version under which the client's cache entries are stored.
+    ///
+    /// `@actions/cache` names files relative to the workspace. If the job sees its real paths, as
+    /// in a container, an entry from a workspace at another depth would be extracted to the wrong
+    /// directory. Such jobs therefore share entries only with jobs that have the same depth.
+    pub(super) fn cache_version(&self, version: String) -> String {
+        match self.job.workspace_depth.get().filter(|_| self.is_cache_toolkit) {
+            Some(depth) => blake3::hash(format!("{version}|{depth}").as_bytes()).to_string(),
+            None => version,
+        }
     }
 }
 
@@ -76,7 +90,9 @@ fn authenticate(
     if let Some(owner) = parts.extensions.get::<ConnectionOwner>() {
         let _ = owner.set(job.token);
     }
-    Ok(Caller { api, job, host: header(parts, HOST).to_owned() })
+    let is_cache_toolkit =
+        header(parts, USER_AGENT).trim_start_matches('@').starts_with("actions/cache");
+    Ok(Caller { api, job, host: header(parts, HOST).to_owned(), is_cache_toolkit })
 }
 
 fn bearer_token(parts: &Parts) -> &str {

@@ -29,7 +29,8 @@ struct Finish {
 pub(super) async fn find(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let of = |name| parameter(&uri, name).unwrap_or_default();
     let mut keys = of("keys").split(',').map(str::to_owned).collect::<Vec<_>>().into_iter();
-    let keys = (keys.next().unwrap_or_default(), keys.collect(), of("version"));
+    let version = caller.cache_version(of("version"));
+    let keys = (keys.next().unwrap_or_default(), keys.collect(), version);
     let Some(found) = caches::find(&caller.api, &caller.job, keys).await? else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
@@ -37,12 +38,9 @@ pub(super) async fn find(caller: Caller, uri: Uri) -> Result<Response, ApiError>
     Ok(Json(json!({"archiveLocation": url, "cacheKey": found.key, "scope": ""})).into_response())
 }
 
-pub(super) async fn create(
-    Caller { api, job, .. }: Caller,
-    body: Body,
-) -> Result<Response, ApiError> {
+pub(super) async fn create(caller: Caller, body: Body) -> Result<Response, ApiError> {
     let Begin { key, version } = read_json(body).await?;
-    let number = api.begin(&job, key, version).await?;
+    let number = caller.api.begin(&caller.job, key, caller.cache_version(version)).await?;
     Ok((StatusCode::CREATED, Json(json!({"cacheId": number}))).into_response())
 }
 

@@ -46,12 +46,13 @@ use steading_cas::{Blobs, Pin};
 use steading_model::Digest;
 use steading_proto::v1;
 use steading_workflow::CacheMode;
-use tokio::net::TcpListener;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tower::ServiceExt as _;
 
 use crate::cluster::client::CoordinatorClient;
+use crate::exec::workspace::Workspace;
+use crate::network::listen_for_jobs;
 pub(crate) use artifacts::{artifact_of, id_of};
 use caches::FoundEntry;
 use caller::ConnectionOwner;
@@ -109,6 +110,8 @@ struct RegisteredJob {
     blobs: Blobs,
     /// Whether the job may read and write caches.
     mode: CacheMode,
+    /// The number of components in the workspace's path, if the job does not see the fixed paths.
+    workspace_depth: OnceLock<usize>,
     /// Hash of the job's runtime token. `secret` authenticates the job's signed blob URLs.
     token: blake3::Hash,
     secret: String,
@@ -192,6 +195,7 @@ impl RuntimeApi {
             lease,
             blobs,
             mode,
+            workspace_depth: OnceLock::new(),
             token: blake3::hash(token.as_bytes()),
             secret: secret()?,
             oidc: OnceLock::new(),
@@ -209,7 +213,7 @@ impl RuntimeApi {
     }
 
     async fn listen(&self) -> std::io::Result<(SocketAddr, JoinSet<()>)> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let listener = listen_for_jobs().await?;
         let address = listener.local_addr()?;
         let router = router::router(Arc::downgrade(&self.0));
         let serve = async move {
@@ -268,6 +272,14 @@ impl RuntimeApi {
 }
 
 impl RuntimeApiAccess {
+    /// Records where the job sees its directories, which limits the cache entries that it can
+    /// share with other jobs. See [`caller::Caller::cache_version`].
+    pub(crate) fn set_layout(&self, workspace: &Workspace) {
+        if !workspace.has_constant_paths() {
+            self.job.workspace_depth.get_or_init(|| workspace.dir().components().count());
+        }
+    }
+
     /// The server's port on the host's loopback interface.
     pub(crate) fn port(&self) -> u16 {
         self.address.port()

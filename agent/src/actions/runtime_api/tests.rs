@@ -215,6 +215,30 @@ fn range_past_the_end_is_not_treated_as_the_whole_blob() {
     }
 }
 
+#[tokio::test]
+async fn toolkit_cache_entries_are_separate_in_a_job_with_real_paths() {
+    use axum::extract::FromRequestParts as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let access = registered_job(&dir).await;
+    let version = async |client: &str| {
+        let request = Request::builder()
+            .header("authorization", format!("Bearer {}", access.token))
+            .header("user-agent", client);
+        let (mut parts, ()) = request.body(()).unwrap().into_parts();
+        let api = Arc::downgrade(&access.api.0);
+        let caller = caller::Caller::from_request_parts(&mut parts, &api).await;
+        caller.ok().unwrap().cache_version("v".to_owned())
+    };
+    let workspace = Workspace::create(dir.path().join("0"), None).unwrap();
+    access.set_layout(&workspace.clone().with_mounts(true));
+    assert_eq!(version("@actions/cache-6.3.0").await, "v");
+    access.set_layout(&workspace);
+    assert_ne!(version("@actions/cache-6.3.0").await, "v");
+    assert_ne!(version("actions/cache").await, "v");
+    assert_eq!(version("").await, "v");
+}
+
 /// Registers a job with a server whose coordinator is unreachable.
 async fn registered_job(dir: &tempfile::TempDir) -> RuntimeApiAccess {
     let nobody = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();

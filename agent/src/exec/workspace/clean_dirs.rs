@@ -96,7 +96,7 @@ mod tests {
     fn new_files_in_a_long_clean_directory_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let job = Workspace::create(dir.path().join("0"), None).unwrap();
-        let folders = Vec::from_iter(job.writable_dirs().map(|(folder, ..)| folder));
+        let folders = Vec::from_iter(job.writable_dirs().into_iter().map(|dir| dir.path));
         let above = Dir::open(dir.path()).unwrap();
         let made_ns = above.touch().unwrap();
         while above.touch().unwrap() <= made_ns {}

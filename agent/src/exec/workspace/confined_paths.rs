@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use steading_cas::Dir;
 
-use super::{ACTIONS, FILES, NAME, WORKSPACE_PARENT, Workspace};
+use super::Workspace;
+use super::layout::{ACTIONS, FILES, WORK};
 
 impl Workspace {
     /// Opens a directory on behalf of a step. `path` is relative to the workspace, or absolute as
@@ -25,7 +26,7 @@ impl Workspace {
     pub fn open_dir(&self, path: &Path) -> io::Result<Dir> {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.beneath(&inside),
-            None => Dir::open(&self.dir().join(self.host_path(path))),
+            None => Dir::open(&self.dir().join(self.visible_path(path))),
         }
     }
 
@@ -38,7 +39,7 @@ impl Workspace {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.make_beneath(&inside, self.user),
             None => {
-                let path = self.dir().join(self.host_path(path));
+                let path = self.dir().join(self.visible_path(path));
                 fs::create_dir_all(&path)?;
                 Dir::open(&path)
             }
@@ -52,10 +53,11 @@ impl Workspace {
             return Ok(None);
         }
         if path.is_relative() {
-            return Ok(Some((self.root.join(WORKSPACE_PARENT), Path::new(NAME).join(path))));
+            return Ok(Some((self.root.join(WORK), self.path_in_work().join(path))));
         }
         let path = self.host_path(path);
-        let roots = self.writable_dirs().map(|(folder, ..)| folder);
+        // Parents come first, so the match is a directory that steps cannot replace.
+        let roots = self.writable_dirs().into_iter().map(|dir| dir.path);
         let actions = self.root.join(FILES).join(ACTIONS);
         let found = roots.chain([actions]).find_map(|root| {
             let inside = path.strip_prefix(&root).ok()?.to_owned();

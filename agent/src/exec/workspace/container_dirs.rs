@@ -1,13 +1,15 @@
 //! Prepares a job's directories for job containers and Docker actions.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown, lchown, symlink};
+use std::os::unix::fs::{PermissionsExt as _, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{getegid, geteuid};
 
-use super::{DIR_MODE, EVENT_FILE, FILES, HOME, TEMP, WORKSPACE_PARENT, Workspace};
+use super::layout::{FILES, HOME, TEMP, TOOLS, WORK};
+use super::reset::DIR_MODE;
+use super::{EVENT_FILE, Workspace};
 
 /// The name that GitHub's runner gives to the home directory of containers, under `RUNNER_TEMP`.
 pub(crate) const DOCKER_ACTION_HOME: &str = "_github_home";
@@ -25,17 +27,12 @@ impl Workspace {
         (self.user, self.has_home, self.is_contained) = (user, true, true);
         self.step_paths.tools = self.step_paths.temp.join("_tools");
         let (owner, group) = user.unwrap_or((geteuid().as_raw(), getegid().as_raw()));
-        let (mode, inner) = (if user.is_some() { 0o710 } else { 0o700 }, 0o711);
-        for (folder, mode) in [(self.root.clone(), mode), (self.root.join(FILES), inner)] {
-            fs::set_permissions(folder, Permissions::from_mode(mode))?;
-        }
-        chown(&self.root, None, Some(group))?;
-        for (folder, mode, _) in self.writable_dirs() {
-            match DirBuilder::new().mode(mode).create(&folder) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => (),
-                made => made?,
-            }
-            lchown(folder, Some(owner), Some(group))?;
+        self.restrict_access()?;
+        self.make_shared_dir_traversable()?;
+        let unused = self.root.join(TOOLS);
+        for dir in self.writable_dirs().iter().filter(|dir| dir.path != unused) {
+            // Use a confined handle, because a service may already have access to the directories.
+            fchown(self.create_dir(&dir.path)?, Some(owner), Some(group))?;
         }
         self.create_dir(&self.step_paths.tools)?;
         // In a job container, steps and Docker actions share one home directory.
@@ -94,9 +91,10 @@ impl Workspace {
         fs::rename(folder.fd_path().join(new), folder.fd_path().join(name))
     }
 
-    /// Returns the directories that containers mount. The first one is owned by the agent.
+    /// Returns the directories that containers mount. Steps cannot replace any of them, and cannot
+    /// write to the first one.
     pub(crate) fn container_mount_dirs(&self) -> [PathBuf; 4] {
-        [FILES, WORKSPACE_PARENT, TEMP, HOME].map(|folder| self.root.join(folder))
+        [FILES, WORK, TEMP, HOME].map(|folder| self.root.join(folder))
     }
 
     /// Lets other users traverse the shared directory. They still need access to the job's root.

@@ -4,39 +4,48 @@
 mod clean_dirs;
 mod confined_paths;
 mod container_dirs;
-mod developer_state;
+mod gnupg_sockets;
+mod layout;
+mod legacy_links;
+mod reset;
 mod shared_files;
 #[cfg(test)]
 mod tests;
 
-use std::env;
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, lchown};
+use std::os::unix::fs::lchown;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, LazyLock};
 
-use nix::unistd::{getegid, geteuid};
+use nix::unistd::geteuid;
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use steading_base::if_exists;
-use steading_cas::{Dir, remove_tree};
+use steading_cas::Dir;
 
 use clean_dirs::CleanDirs;
 pub(crate) use confined_paths::leaves_workspace;
-pub(crate) use developer_state::RUSTUP_SETTINGS;
-
 pub(crate) use container_dirs::DOCKER_ACTION_HOME;
+pub use layout::StepPaths;
+pub(crate) use layout::{
+    CONSTANT_FILES, CONSTANT_HOME, CONSTANT_REAL_HOME, CONSTANT_ROOT, CONSTANT_TEMP,
+    CONSTANT_TOOLS, CONSTANT_WORK, JOB_DIR,
+};
+use layout::{DEFAULT_NAME, PRIVATE, WORK, workspace_name};
+pub(crate) use reset::StaleFiles;
 
-use crate::exec::mount_namespace::{Home, View};
-use crate::sandbox;
+use crate::exec::isolation::{Namespaces, View};
+use crate::exec::uids::KEEPER;
 
 /// Name of the shared file that holds the run's event payload.
 pub(crate) const EVENT_FILE: &str = "event.json";
 
-/// Mode of the directories that steps may write to.
-const DIR_MODE: u32 = 0o755;
+/// Name prefix of the shared files that hold a checkout's token.
+pub(crate) const TOKEN_FILES: &str = "git-credentials-";
+
+/// The directories in the job's home where tools install binaries.
+const PROGRAMS: [&str; 2] = [".local/bin", ".cargo/bin"];
 
 /// The directories of one job.
 ///
@@ -45,9 +54,13 @@ const DIR_MODE: u32 = 0o755;
 #[derive(Clone, Debug)]
 pub struct Workspace {
     root: PathBuf,
-    /// The owner of all directories except the root and the shared files. `None` means the agent's
-    /// user.
+    /// The current name of the workspace on disk. Consecutive jobs in the slot share it.
+    name: Arc<Mutex<String>>,
+    /// The owner of the directories that steps may write to. `None` means the agent's user.
     user: Option<(u32, u32)>,
+    /// The owner of the directories and files that steps must not change, even with `sudo`. `None`
+    /// means the agent's user.
+    keeper: Option<u32>,
     /// Whether the job has its own `HOME`.
     has_home: bool,
     /// Whether the steps run in a container.
@@ -55,6 +68,9 @@ pub struct Workspace {
     step_paths: StepPaths,
     /// The bind mounts, as in [`View::folders`].
     mounts: Vec<(PathBuf, PathBuf)>,
+    /// The symlinks, as in [`View::links`].
+    links: Vec<(PathBuf, PathBuf)>,
+    namespaces: Option<Namespaces>,
     /// Number of steps that have had command files. It makes each step's file names unique.
     steps: Arc<AtomicU32>,
     /// Number of script files that must not be overwritten, because a step left a process running
@@ -68,73 +84,6 @@ pub struct Workspace {
     /// A file name prefix that keeps the files of concurrent steps apart.
     file_prefix: String,
 }
-
-/// The paths of a job's directories as its steps see them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StepPaths {
-    /// `GITHUB_WORKSPACE`.
-    pub workspace: PathBuf,
-    /// `RUNNER_TEMP`.
-    pub temp: PathBuf,
-    /// `HOME`, if the job has its own.
-    pub home: PathBuf,
-    /// The directory of files shared with the agent: scripts, the event payload, and command files
-    /// such as `GITHUB_ENV`.
-    pub files: PathBuf,
-    /// `RUNNER_TOOL_CACHE`.
-    pub tools: PathBuf,
-}
-
-/// How to handle files that the previous job left behind. Deleting them can be slow.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum StaleFiles {
-    Delete,
-    /// Fail with [`io::ErrorKind::WouldBlock`] if there are any such files.
-    FailIfPresent,
-}
-
-impl StaleFiles {
-    fn remove(self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        match self {
-            Self::Delete => remove(),
-            Self::FailIfPresent => Err(io::ErrorKind::WouldBlock.into()),
-        }
-    }
-}
-
-/// Subdirectories of the job's directory. The steps' user also owns the workspace's parent, so that
-/// steps can delete and recreate the workspace.
-const WORKSPACE_PARENT: &str = "w";
-const NAME: &str = "w";
-const DIR: &str = "w/w";
-const TEMP: &str = "t";
-const HOME: &str = "h";
-const FILES: &str = "c";
-/// Directory for downloaded actions, which steps may modify.
-const ACTIONS: &str = "_actions";
-/// The tool cache. It persists across the slot's jobs if steps run as the agent's user.
-const TOOLS: &str = "tools";
-/// The tool cache is emptied when it holds more than this many tool versions.
-const TOOLS_MAX: usize = 50;
-/// The private temporary directories of a job with its own home, each with the machine's directory
-/// that it replaces.
-const PRIVATE: [(&str, &str); 2] = [("tmp", "/tmp"), ("vartmp", "/var/tmp")];
-
-const PROGRAMS: [&str; 2] = [".local/bin", ".cargo/bin"];
-
-/// Fixed paths at which steps see the job's directories. They are the same for every job on every
-/// machine.
-const CONSTANT_WORKSPACE: &str = sandbox::WORKSPACE;
-/// Mount the workspace's parent instead of the workspace, because steps may delete the workspace
-/// and a mount point cannot be deleted.
-pub(crate) const CONSTANT_WORKSPACE_PARENT: &str = "/runner/work";
-pub(crate) const CONSTANT_TEMP: &str = "/runner/temp";
-const CONSTANT_HOME: &str = sandbox::HOME;
-const CONSTANT_FILES: &str = "/runner/files";
-pub(crate) const CONSTANT_TOOLS: &str = "/runner/tools";
-
-/// Name prefix of the shared files that hold a checkout's token.
-pub(crate) const TOKEN_FILES: &str = "git-credentials-";
 
 impl Workspace {
     /// Creates the job's directories under `root`, and deletes anything that an earlier job left in
@@ -151,41 +100,39 @@ impl Workspace {
     pub fn create(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
         // Unmount everything under `root` first, because mounted files do not belong to the job.
         steading_cas::detach_below(&root)?;
-        let workspace = Self::of(root, user);
-        workspace.renew(StaleFiles::Delete).map(|()| workspace)
+        let workspace = Self::new(root, user, Arc::new(Mutex::new(DEFAULT_NAME.to_owned())));
+        workspace.reset(StaleFiles::Delete).map(|()| workspace)
     }
 
     /// Like `create`, after a job that ran in its own mount namespace. Such a job leaves no mounts
-    /// to detach.
-    pub(crate) fn create_again(&self, left: StaleFiles) -> io::Result<Self> {
-        let (spare, cleared) = (Arc::clone(&self.spare), Arc::clone(&self.clean_dirs));
-        let workspace =
-            Self { spare, clean_dirs: cleared, ..Self::of(self.root.clone(), self.user) };
-        workspace.renew(left).map(|()| workspace)
+    /// to detach. The result does not hold that job's namespaces.
+    pub(crate) fn create_again(&self, stale: StaleFiles) -> io::Result<Self> {
+        let workspace = Self {
+            spare: Arc::clone(&self.spare),
+            clean_dirs: Arc::clone(&self.clean_dirs),
+            ..Self::new(self.root.clone(), self.user, Arc::clone(&self.name))
+        };
+        workspace.reset(stale).map(|()| workspace)
     }
 
-    fn of(root: PathBuf, user: Option<(u32, u32)>) -> Self {
-        let seen = StepPaths {
-            workspace: root.join(DIR),
-            temp: root.join(TEMP),
-            home: root.join(HOME),
-            files: root.join(FILES),
-            tools: root.join(TOOLS),
-        };
-        let (has_home, is_contained) = (user.is_some(), false);
-        let (shown, steps, scripts, spare, cleared, mark) = Default::default();
+    fn new(root: PathBuf, user: Option<(u32, u32)>, name: Arc<Mutex<String>>) -> Self {
+        let step_paths = StepPaths::below(&root, &*name.lock());
         Self {
             root,
+            name,
             user,
-            has_home,
-            is_contained,
-            step_paths: seen,
-            mounts: shown,
-            steps,
-            scripts,
-            spare,
-            clean_dirs: cleared,
-            file_prefix: mark,
+            keeper: (user.is_some() && geteuid().is_root()).then_some(KEEPER),
+            has_home: user.is_some(),
+            is_contained: false,
+            step_paths,
+            mounts: Vec::new(),
+            links: Vec::new(),
+            namespaces: None,
+            steps: Arc::default(),
+            scripts: Arc::default(),
+            spare: Arc::default(),
+            clean_dirs: Arc::default(),
+            file_prefix: String::new(),
         }
     }
 
@@ -196,87 +143,30 @@ impl Workspace {
     /// A file system operation failed.
     pub fn clear(&self) -> io::Result<()> {
         steading_cas::detach_below(&self.root)?;
-        self.renew(StaleFiles::Delete)
+        self.reset(StaleFiles::Delete)
     }
 
-    fn renew(&self, left: StaleFiles) -> io::Result<()> {
-        // The steps' user can traverse the root and the shared directory, but not modify them.
-        // Other users cannot enter, whatever modes the job sets inside.
-        let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
-        let files = self.root.join(FILES);
-        let is_changed = |it: fs::Metadata| it.is_dir() && !self.is_reusable(&files, &it, inner);
-        if self.user.is_some() || fs::symlink_metadata(&files).is_ok_and(is_changed) {
-            left.remove(|| remove_tree(&files))?;
-        }
-        for (folder, mode) in [(&self.root, mode), (&files, inner)] {
-            let is_so = |it: fs::Metadata| it.is_dir() && it.mode() & 0o7777 == mode;
-            if !fs::symlink_metadata(folder).is_ok_and(is_so) {
-                DirBuilder::new().recursive(true).mode(mode).create(folder)?;
-                fs::set_permissions(folder, Permissions::from_mode(mode))?;
-            }
-        }
-        match self.user {
-            Some((_, group)) => chown(&self.root, None, Some(group))?,
-            None => self.clear_shared(left)?,
-        }
-        self.writable_dirs()
-            .try_for_each(|(folder, mode, kept)| self.reset_dir(&folder, mode, kept, left))?;
-        if self.user.is_none() {
-            let tools = &self.root.join(TOOLS);
-            match fs::symlink_metadata(tools) {
-                // A symlink points to a user's own tools, which the agent must not delete.
-                Ok(meta) if meta.is_symlink() && tools.is_dir() => return Ok(()),
-                Ok(meta) if !meta.is_dir() => {
-                    fs::remove_file(tools).and_then(|()| fs::create_dir(tools))?
-                }
-                Ok(meta) if meta.mode() & 0o700 != 0o700 => {
-                    fs::set_permissions(tools, Permissions::from_mode(meta.mode() | 0o700))?;
-                }
-                Ok(_) => (),
-                Err(_) => DirBuilder::new().recursive(true).create(tools)?,
-            }
-            return if exceeds_tool_limit(tools) {
-                left.remove(|| Dir::open_nofollow(tools)?.clear())
-            } else {
-                Ok(())
-            };
-        }
-        Ok(())
-    }
-
-    /// Empties the directories without recreating them, which is about 100 times cheaper. This is
-    /// safe only if no job process has had access to them.
-    pub(crate) fn empty(&self) -> io::Result<()> {
-        self.clear_shared(StaleFiles::Delete)?;
-        self.writable_dirs()
-            .try_for_each(|(folder, _, kept)| Dir::open_nofollow(&folder)?.clear_except(kept))
-    }
-
-    /// Lists the directories that steps may write to. Each comes with its mode and the name of the
-    /// subdirectory to keep when it is emptied.
-    fn writable_dirs(&self) -> impl Iterator<Item = (PathBuf, u32, &str)> {
-        let tools = self.user.map(|_| (TOOLS, ""));
-        let own =
-            [(WORKSPACE_PARENT, NAME), (DIR, ""), (TEMP, ""), (HOME, "")].into_iter().chain(tools);
-        let own = own.map(|(folder, kept)| (self.root.join(folder), DIR_MODE, kept));
-        own.chain(PRIVATE.iter().flat_map(|(folder, at)| self.private(folder, at)))
-    }
-
-    /// Returns the [`Self::writable_dirs`] entries for the private directory that replaces the
-    /// machine's directory `at`, such as `/tmp`.
+    /// Names the workspace and its parent after `repository`, which is `OWNER/NAME` or empty. Call
+    /// this before any process of the job starts.
     ///
-    /// If the job's directory lies under `at`, it is mounted inside the private directory. The
-    /// directories leading to that mount point are then listed too, so that cleanup keeps them and
-    /// the next job can reuse the mounts.
-    fn private(&self, folder: &str, at: &str) -> Vec<(PathBuf, u32, &str)> {
-        let way = self.root.strip_prefix(at).ok().and_then(Path::to_str);
-        let way = way.filter(|_| self.user.is_none()).into_iter().flat_map(|way| way.split('/'));
-        let (mut all, mut folder, mut mode) = (Vec::new(), self.root.join(folder), 0o1777);
-        for next in way.chain([""]) {
-            all.push((folder.clone(), mode, next));
-            (folder, mode) = (folder.join(next), 0o711);
+    /// # Errors
+    ///
+    /// The directories cannot be renamed.
+    pub fn for_repository(mut self, repository: &str) -> io::Result<Self> {
+        let (old, new) = (self.name.lock().clone(), workspace_name(repository));
+        if old != new {
+            let work = self.root.join(WORK);
+            if let Some((link, _)) = legacy_links::workspace_link(&old) {
+                if_exists(fs::remove_file(work.join(link)))?;
+            }
+            fs::rename(work.join(&old), work.join(&new))?;
+            self.name.lock().clone_from(&new);
+            fs::rename(work.join(&new).join(&old), work.join(&new).join(&new))?;
+            self.link_old_workspace(StaleFiles::Delete)?;
         }
-        all
+        let root = if self.has_constant_paths() { Path::new(CONSTANT_ROOT) } else { &self.root };
+        self.step_paths.workspace = StepPaths::below(root, new).workspace;
+        Ok(self)
     }
 
     /// If the job's directory lies under `/tmp`, returns the name of the entry in the job's private
@@ -295,95 +185,72 @@ impl Workspace {
         way.iter().next()?.to_str()
     }
 
-    /// Ensures that `path` is a directory of the steps' user that is empty except for the entry
-    /// `kept`.
-    fn reset_dir(&self, path: &Path, mode: u32, kept: &str, left: StaleFiles) -> io::Result<()> {
-        match if_exists(fs::symlink_metadata(path))? {
-            Some(meta) if self.clean_dirs.is_clean(path, &meta) => return Ok(()),
-            Some(meta) if self.is_reusable(path, &meta, mode) => {
-                let folder = Dir::open(path)?;
-                if !folder.has_only(kept) {
-                    return left.remove(|| folder.clear_except(kept));
-                }
-                self.clean_dirs.record(&folder, &meta);
-                return Ok(());
-            }
-            Some(_) => left.remove(|| remove_tree(path))?,
-            None => (),
-        }
-        DirBuilder::new().mode(mode).create(path)?;
-        // Set the mode explicitly, because the agent's umask may have restricted it.
-        fs::set_permissions(path, Permissions::from_mode(mode))?;
-        self.chown_to_job_user(path)
-    }
-
-    /// Whether the directory's owner, mode and attributes are unchanged, so that it can be reused.
-    fn is_reusable(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
-        // Check the owner, because the directory may have been given to a container's user.
-        let is_same =
-            is_own(meta.uid(), meta.gid()) && meta.is_dir() && meta.mode() & 0o7777 == mode;
-        self.user.is_none() && is_same && !has_attributes(path) && !is_locked(path)
-    }
-
     /// Adds the mounts for the steps' mount namespace. With `constant`, the directories appear at
     /// the same fixed paths on every machine. A job with its own `HOME` also gets a private `/tmp`
     /// and `/var/tmp`.
     #[must_use]
     pub fn with_mounts(mut self, constant: bool) -> Self {
-        let mut shown = Vec::new();
+        let (mut mounts, mut links) = (Vec::new(), Vec::new());
         if self.has_home {
-            // Do not hide a temporary directory that contains tools on the developer's `PATH`.
-            let path =
-                self.user.is_none().then(|| env::var_os("PATH")).flatten().unwrap_or_default();
-            let is_free = |at: &str| {
-                !env::split_paths(&path).any(|entry| entry.starts_with(at) && entry.exists())
-            };
-            let free = PRIVATE.iter().filter(|(_, at)| is_free(at));
-            shown.extend(free.map(|(folder, at)| (self.root.join(folder), PathBuf::from(at))));
+            mounts.extend(PRIVATE.map(|(name, target)| (self.root.join(name), target.into())));
             if self.user.is_none() {
-                let is_hidden = |at: &Path, by: &[(PathBuf, PathBuf)]| {
-                    by.iter().any(|it| at.starts_with(&it.1))
-                };
-                let own = self.developer_state_mounts().into_iter();
-                let own = Vec::from_iter(own.filter(|(_, at)| !is_hidden(at, &shown)));
-                shown.extend(own);
+                mounts.extend(self.gnupg_mount().ok());
             }
         }
+        let root = if constant { Path::new(CONSTANT_ROOT) } else { &self.root };
+        self.step_paths = StepPaths::below(root, &*self.name.lock());
         if constant {
-            let seen = &mut self.step_paths;
-            seen.workspace = PathBuf::from(CONSTANT_WORKSPACE);
-            shown
-                .push((self.root.join(WORKSPACE_PARENT), PathBuf::from(CONSTANT_WORKSPACE_PARENT)));
-            let places = [
-                (&mut seen.temp, CONSTANT_TEMP),
-                (&mut seen.files, CONSTANT_FILES),
-                (&mut seen.tools, CONSTANT_TOOLS),
-            ];
-            // Do not mount over an existing home directory at that path, which may contain the
-            // user's tools.
-            let hides = self.user.is_none() && Path::new(CONSTANT_HOME).exists();
-            let home = (self.has_home && !hides).then_some((&mut seen.home, CONSTANT_HOME));
-            shown.extend(places.into_iter().chain(home).map(|(folder, at)| {
-                let at = PathBuf::from(at);
-                (std::mem::replace(folder, at.clone()), at)
-            }));
+            mounts.push((self.root.clone(), CONSTANT_ROOT.into()));
+            // Do not hide an existing home directory at that path, which may contain the user's
+            // tools.
+            if self.has_home && (self.user.is_some() || !Path::new(CONSTANT_HOME).exists()) {
+                links.push((CONSTANT_HOME.into(), CONSTANT_REAL_HOME.into()));
+                self.step_paths.home = CONSTANT_HOME.into();
+            }
         }
-        self.mounts = shown;
-        self
+        Self { mounts, links, ..self }
     }
 
     /// Returns the mounts for the steps' mount namespace, or `None` if steps use the machine's file
-    /// system unchanged.
+    /// system unchanged. The result does not depend on the repository.
     pub fn view(&self) -> Option<View> {
-        let (job, folders, memory) = (self.root.clone(), self.mounts.clone(), self.user.is_some());
-        let home =
-            self.has_home.then(|| Home { path: self.step_paths.home.clone(), user: self.user });
-        (!folders.is_empty()).then_some(View { job, folders, memory, home })
+        (!self.mounts.is_empty()).then(|| View {
+            job: self.root.clone(),
+            folders: self.mounts.clone(),
+            links: self.links.clone(),
+            home: self.has_home.then(|| self.step_paths.home.clone()),
+            user: self.user,
+        })
     }
 
-    /// Returns the paths of the workspace, temporary, home and tool directories under `root`.
-    pub(crate) fn main_dirs(root: &Path) -> [PathBuf; 4] {
-        [DIR, TEMP, HOME, TOOLS].map(|name| root.join(name))
+    /// Attaches the job's namespaces, so that the agent opens files as the job sees them. The
+    /// result keeps the job's mounts alive, so do not keep it for the slot's next job.
+    #[must_use]
+    pub fn with_namespaces(self, namespaces: Namespaces) -> Self {
+        Self { namespaces: Some(namespaces), ..self }
+    }
+
+    /// Returns the job's namespaces, or `None` if the job runs in the agent's.
+    pub fn namespaces(&self) -> Option<&Namespaces> {
+        self.namespaces.as_ref()
+    }
+
+    /// Whether steps see the job's directories at the fixed paths.
+    pub(crate) fn has_constant_paths(&self) -> bool {
+        self.step_paths.files == Path::new(CONSTANT_FILES)
+    }
+
+    /// Whether steps may be able to change the agent's files that they can reach. The job must then
+    /// get no hard link to a file of the agent that outlives it.
+    pub(crate) fn may_change_agent_files(&self) -> bool {
+        let maps_agent = |namespaces: &Namespaces| {
+            let map = fs::read_to_string(format!("/proc/{}/uid_map", namespaces.init()));
+            // The second column holds the first ID of each range in the agent's namespace. An agent
+            // with dedicated users is root, so only a range that starts at 0 contains its ID.
+            map.ok()
+                .is_none_or(|map| map.lines().any(|it| it.split_whitespace().nth(1) == Some("0")))
+        };
+        self.user.is_none() || self.namespaces().is_some_and(maps_agent)
     }
 
     /// Gives the job its own `HOME`, whichever user its steps run as.
@@ -419,14 +286,35 @@ impl Workspace {
         &self.step_paths
     }
 
-    /// Translates a path that steps see to the agent's path. Symlinks are not resolved.
+    /// Translates a path in the job's directories, as steps see it, to the agent's path. Other
+    /// paths are returned unchanged. Symlinks that steps created are not resolved.
     pub fn host_path(&self, seen: &Path) -> PathBuf {
-        let places = self.mounts.iter().filter(|_| !seen.starts_with(&self.root));
-        let found = places.filter_map(|(folder, at)| Some((folder, seen.strip_prefix(at).ok()?)));
-        match found.min_by_key(|(_, inside)| inside.as_os_str().len()) {
-            Some((folder, inside)) if inside.as_os_str().is_empty() => folder.clone(),
-            Some((folder, inside)) => folder.join(inside),
-            None => seen.to_owned(),
+        if seen.starts_with(&self.root) {
+            return seen.to_owned();
+        }
+        let rebase = |path: &Path, from: &Path, to: &Path| {
+            let inside = path.strip_prefix(from).ok()?;
+            Some(if inside.as_os_str().is_empty() { to.to_owned() } else { to.join(inside) })
+        };
+        let linked = self.links.iter().find_map(|(link, target)| rebase(seen, link, target));
+        let path = linked.as_deref().unwrap_or(seen);
+        let mounted = self.mounts.iter().find_map(|(source, target)| rebase(path, target, source));
+        mounted.unwrap_or_else(|| seen.to_owned())
+    }
+
+    /// Returns a path through which the agent reaches what steps see at the absolute path `seen`,
+    /// also outside the job's directories. Absolute symlinks in it still lead to the host's files,
+    /// so use `job_file_access` if the job is not trusted.
+    pub fn visible_path(&self, seen: &Path) -> PathBuf {
+        let host = self.host_path(seen);
+        // The private temporary directories can contain mounts that exist only for the job.
+        let may_have_mounts = !seen.starts_with(&self.root)
+            && (host == seen || PRIVATE.iter().any(|(_, target)| seen.starts_with(target)));
+        match (self.namespaces(), seen.strip_prefix("/")) {
+            (Some(namespaces), Ok(inside)) if may_have_mounts => {
+                Path::new(&format!("/proc/{}/root", namespaces.init())).join(inside)
+            }
+            _ => host,
         }
     }
 
@@ -437,7 +325,7 @@ impl Workspace {
 
     /// Returns the agent's path of `GITHUB_WORKSPACE`.
     pub fn dir(&self) -> PathBuf {
-        self.root.join(DIR)
+        StepPaths::below(&self.root, &*self.name.lock()).workspace
     }
 
     /// Opens `GITHUB_WORKSPACE`, recreating it if a step deleted it.
@@ -446,13 +334,19 @@ impl Workspace {
     ///
     /// A file system operation failed.
     pub fn open(&self) -> io::Result<Dir> {
-        let (above, name) = (Dir::open(&self.root.join(WORKSPACE_PARENT))?, Path::new(NAME));
-        above.beneath(name).or_else(|_| above.make_beneath(name, self.user))
+        let (work, inside) = (Dir::open(&self.root.join(WORK))?, self.path_in_work());
+        work.beneath(&inside).or_else(|_| work.make_beneath(&inside, self.user))
     }
 
     /// Returns the UID and GID of steps, or `None` if they run as the agent's user.
     pub fn user(&self) -> Option<(u32, u32)> {
         self.user
+    }
+
+    /// Returns the owner for files that steps must not change even with `sudo`, or `None` for the
+    /// agent's user.
+    pub(crate) fn keeper(&self) -> Option<u32> {
+        self.keeper
     }
 
     /// Makes the steps' user the owner of `path`, without following symlinks.
@@ -466,36 +360,10 @@ impl Workspace {
             None => Ok(()),
         }
     }
-}
 
-/// Whether these are the effective UID and GID of this process.
-fn is_own(user: u32, group: u32) -> bool {
-    static OWN: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
-    (user, group) == *OWN
-}
-
-/// The attributes set by `chattr +i` and `chattr +a`, which prevent ordinary writes.
-const LOCKED: StatxAttributes = StatxAttributes::IMMUTABLE.union(StatxAttributes::APPEND);
-
-fn is_locked(folder: &Path) -> bool {
-    let about = statx(CWD, folder, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
-    about.is_ok_and(|it| it.stx_attributes.intersects(LOCKED))
-}
-
-/// Whether the tool cache holds more tool versions than the limit.
-fn exceeds_tool_limit(tools: &Path) -> bool {
-    let of = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    of(tools).flat_map(|tool| of(&tool.path())).count() > TOOLS_MAX
-}
-
-/// Whether the path has extended attributes other than security labels. For example, `setfacl -d`
-/// sets one that affects the mode of every new file.
-fn has_attributes(folder: &Path) -> bool {
-    let mut names = [0; 256];
-    match rustix::fs::llistxattr(folder, &mut names[..]) {
-        Ok(length) => names[..length]
-            .split(|byte| *byte == 0)
-            .any(|name| !name.is_empty() && !name.starts_with(b"security.")),
-        Err(errno) => errno != rustix::io::Errno::OPNOTSUPP,
+    /// Returns the workspace's path relative to [`WORK`].
+    fn path_in_work(&self) -> PathBuf {
+        let name = self.name.lock();
+        Path::new(&*name).join(&*name)
     }
 }

@@ -6,7 +6,7 @@
 //! - Steps may remove or replace command files. If steps run as a dedicated user, those files are
 //!   therefore in a subdirectory that this user owns. While the job runs, the agent follows no
 //!   symlink there and deletes nothing recursively. Scripts, the event payload and sockets stay in
-//!   the parent directory, which the agent owns.
+//!   the parent directory, which steps cannot modify even with `sudo`.
 //! - Command files have new names in every step. The previous step's empty files are renamed and
 //!   reused only if the job has no running process. They are never reused if steps run as a
 //!   dedicated user or see the files at their host paths, because a process outside the job could
@@ -25,10 +25,9 @@ use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use steading_base::if_exists;
 use steading_cas::{Dir, remove_tree};
 
-use super::{
-    ACTIONS, CONSTANT_FILES, EVENT_FILE, FILES, LOCKED, StaleFiles, Workspace, has_attributes,
-    is_own,
-};
+use super::layout::{ACTIONS, FILES};
+use super::reset::{LOCKED, StaleFiles, has_attributes, is_own};
+use super::{EVENT_FILE, Workspace};
 
 /// Maximum size of a command file, in bytes. A file can hold many outputs of up to 1 MiB each.
 const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -40,7 +39,7 @@ const REUSED_FILES: [&str; 2] = [EVENT_FILE, "script.sh"];
 const COMMAND_FILE_MODE: u32 = 0o600;
 
 /// The subdirectory for command files if steps run as a dedicated user, who owns it. Its parent
-/// stays owned by the agent, because the agent's sockets are there.
+/// stays read-only for steps, because the agent's sockets are there.
 const STEPS_DIR: &str = "steps";
 
 impl Workspace {
@@ -137,7 +136,7 @@ impl Workspace {
     /// - Steps do not run as a dedicated user, whose processes may have passed open descriptors on
     ///   (see [`Workspace::create`]).
     fn may_spare(&self) -> bool {
-        self.user.is_none() && self.step_paths.files == Path::new(CONSTANT_FILES)
+        self.user.is_none() && self.has_constant_paths()
     }
 
     /// Deletes the step's command files after they have been read, and moves on to new names.
@@ -169,9 +168,13 @@ impl Workspace {
     ///
     /// The directory cannot be created.
     pub fn create_action_dir(&self, inside: &Path) -> io::Result<(Dir, PathBuf)> {
-        let folder = Dir::open(&self.root.join(FILES))?;
-        let inside = Path::new(ACTIONS).join(self.own_file("")).join(inside);
-        Ok((folder.make_beneath(&inside, self.user)?, self.step_paths.files.join(inside)))
+        // Confine the path to the actions' directory. Steps can create symlinks there, which must
+        // not lead to the other shared files.
+        let actions =
+            Dir::open(&self.root.join(FILES))?.make_beneath(ACTIONS.as_ref(), self.user)?;
+        let inside = Path::new(&self.own_file("")).join(inside);
+        let seen = self.step_paths.files.join(ACTIONS).join(&inside);
+        Ok((actions.make_beneath(&inside, self.user)?, seen))
     }
 
     /// Deletes checkout credentials and scripts, which can contain secrets, from directories that
@@ -219,6 +222,9 @@ impl Workspace {
             self.user.map(|(user, group)| fchown(&file, Some(user), Some(group))).transpose()?;
         } else {
             let meta = file.metadata()?;
+            if self.keeper.is_some_and(|keeper| keeper != meta.uid()) {
+                fchown(&file, self.keeper, None)?;
+            }
             // Truncate after writing. ext4 immediately flushes a file that was truncated to zero
             // and then rewritten.
             if meta.len() != bytes.len() as u64 {

@@ -1,9 +1,13 @@
 //! Tests that a job's directories are clean, confined, and isolated from earlier jobs.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 
+use nix::unistd::getegid;
 use steading_capabilities::skip;
 
+use super::layout::{FILES, TEMP, TOOLS};
+use super::reset::TOOLS_MAX;
 use super::*;
 
 #[test]
@@ -16,7 +20,7 @@ fn tool_cache_is_made_writable_and_symlinked_tools_are_kept() {
     job.clear().unwrap();
     assert_eq!(fs::metadata(&tools).unwrap().mode() & 0o777, 0o755);
     fs::remove_dir(&tools).unwrap();
-    std::os::unix::fs::symlink(dir.path().join("own"), &tools).unwrap();
+    symlink(dir.path().join("own"), &tools).unwrap();
     job.clear().unwrap();
     assert_eq!(fs::read_dir(own).unwrap().count(), TOOLS_MAX + 1);
     fs::remove_dir_all(dir.path().join("own")).unwrap();
@@ -45,9 +49,9 @@ fn a_new_job_finds_nothing_of_the_one_before() {
     fs::create_dir_all(job.dir().join("a/b")).unwrap();
     fs::write(job.dir().join("a/b/c"), "").unwrap();
     fs::set_permissions(job.dir().join("a/b"), Permissions::from_mode(0o555)).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, job.step_paths().temp.clone().join("link")).unwrap();
+    symlink(&elsewhere, job.step_paths().temp.clone().join("link")).unwrap();
     fs::remove_dir(job.step_paths().home.clone()).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, job.step_paths().home.clone()).unwrap();
+    symlink(&elsewhere, job.step_paths().home.clone()).unwrap();
     job.put_shared("set_env", b"A=1", true).unwrap();
     assert_eq!(job.take_shared("set_env").unwrap(), b"A=1");
 
@@ -89,8 +93,8 @@ fn paths_of_a_dedicated_user_cannot_escape() {
     let elsewhere = dir.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
     let job = Workspace::create(dir.path().join("0"), some_user()).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, job.dir().join("out")).unwrap();
-    std::os::unix::fs::symlink("w", job.dir().join("in")).unwrap();
+    symlink(&elsewhere, job.dir().join("out")).unwrap();
+    symlink("w", job.dir().join("in")).unwrap();
     fs::create_dir(job.dir().join("w")).unwrap();
 
     for inside in
@@ -100,7 +104,9 @@ fn paths_of_a_dedicated_user_cannot_escape() {
     }
     job.create_dir(Path::new("in/new/deep")).unwrap();
     assert!(job.dir().join("w/new/deep").is_dir());
-    for outside in [Path::new("out"), Path::new("../.."), &elsewhere, &job.dir().join("../../c")] {
+    for outside in
+        [Path::new("out"), Path::new("../../.."), &elsewhere, &job.dir().join("../../../files")]
+    {
         assert!(leaves_workspace(&job.open_dir(outside).unwrap_err()), "{outside:?}");
         job.create_dir(&outside.join("new")).unwrap_err();
     }
@@ -132,6 +138,141 @@ fn directories_of_a_dedicated_user_are_private_and_new() {
     }
 }
 
+#[test]
+fn workspace_is_named_after_the_repository() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("0");
+    let slot = Workspace::create(root.clone(), None).unwrap().with_home();
+    let view = slot.clone().with_mounts(true).view();
+    let long = "n".repeat(300);
+    for (repository, name) in [
+        ("octo/hello.js", "hello.js"),
+        ("group/subgroup/w", "w"),
+        ("octo/a b\n\0é", "a-b---"),
+        ("octo/..", "workspace"),
+        (&long, &long[..100]),
+        ("", "workspace"),
+    ] {
+        let job = slot.clone().for_repository(repository).unwrap().with_mounts(true);
+        assert_eq!(job.step_paths().workspace, Path::new("/runner/work").join(name).join(name));
+        assert_eq!(job.dir(), root.join("work").join(name).join(name));
+        assert_eq!(job.view(), view, "{repository}");
+        let inode = fs::metadata(job.dir()).unwrap().ino();
+        let next = slot.create_again(StaleFiles::FailIfPresent).unwrap();
+        assert_eq!(fs::metadata(next.dir()).unwrap().ino(), inode, "{repository}");
+    }
+}
+
+#[test]
+fn every_spelling_of_a_job_directory_is_translated() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("0");
+    let job = Workspace::create(root.clone(), some_user()).unwrap().for_repository("o/n").unwrap();
+    let job = job.with_mounts(true);
+    let StepPaths { temp, home, files, tools, .. } = job.step_paths();
+    let constants = [CONSTANT_TEMP, CONSTANT_HOME, CONSTANT_FILES, CONSTANT_TOOLS];
+    assert_eq!([temp, home, files, tools].map(|it| it.to_str().unwrap()), constants);
+    for (seen, inside) in [
+        ("/runner/work/n/n", "work/n/n"),
+        (CONSTANT_WORK, "work"),
+        (CONSTANT_HOME, "home/runner"),
+        (CONSTANT_REAL_HOME, "home/runner"),
+        (CONSTANT_TEMP, "_temp"),
+        ("/tmp", "tmp"),
+        ("/runner/tmp", "tmp"),
+        ("/var/tmp", "var/tmp"),
+    ] {
+        assert_eq!(job.host_path(Path::new(seen)), root.join(inside));
+        job.create_dir(&Path::new(seen).join("new")).unwrap();
+        fs::remove_dir(root.join(inside).join("new")).unwrap();
+    }
+    for other in [Path::new("/home/runner2"), Path::new("/opt"), &job.dir()] {
+        assert_eq!(job.host_path(other), other);
+    }
+}
+
+#[test]
+fn paths_in_old_cache_entries_lead_to_the_new_directories() {
+    let dir = tempfile::tempdir().unwrap();
+    // The temporary directory stands for the job's `/`.
+    let root = dir.path().canonicalize().unwrap().join("runner");
+    fs::create_dir(root.with_file_name("usr")).unwrap();
+    let job = Workspace::create(root.clone(), None).unwrap().for_repository("o/n").unwrap();
+    let paths = job.step_paths();
+    for (old, new) in [
+        (root.join("work/w"), &paths.workspace),
+        (root.join("temp"), &paths.temp),
+        (root.join("tools"), &paths.tools),
+        (job.dir().join("../../../home/runner"), &paths.home),
+        (job.dir().join("../../../var/tmp"), &root.join("var/tmp")),
+        (job.dir().join("../../../usr"), &root.with_file_name("usr")),
+    ] {
+        assert_eq!(old.canonicalize().unwrap(), *new);
+    }
+}
+
+#[test]
+fn files_next_to_the_job_directories_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("0");
+    let job = Workspace::create(root.clone(), None).unwrap();
+    for left in ["left", "home/left", "var/left", "work/left", "work/w", "temp"] {
+        let path = root.join(left);
+        if_exists(fs::remove_file(&path)).unwrap();
+        fs::write(&path, "").unwrap();
+        job.create_again(StaleFiles::FailIfPresent).expect_err(left);
+        job.create_again(StaleFiles::Delete).unwrap();
+        assert!(!path.is_file(), "{left}");
+    }
+}
+
+#[test]
+fn slot_directory_keeps_the_job_private() {
+    if !geteuid().is_root() {
+        return skip("root", "only root can change the owner of a file");
+    }
+    let slot = tempfile::tempdir().unwrap();
+    fs::set_permissions(slot.path(), Permissions::from_mode(0o700)).unwrap();
+    let root = slot.path().join(JOB_DIR);
+    let access = |path: &Path| {
+        let meta = fs::metadata(path).unwrap();
+        (meta.mode() & 0o7777, meta.uid(), meta.gid())
+    };
+    let job = Workspace::create(root.clone(), Some((60_001, 60_001))).unwrap();
+    job.put_shared(EVENT_FILE, b"{}", false).unwrap();
+    for (trusted, mode) in
+        [("", 0o755), ("home", 0o755), ("var", 0o755), (FILES, 0o711), ("files/event.json", 0o644)]
+    {
+        assert_eq!(access(&root.join(trusted)), (mode, KEEPER, 0), "{trusted}");
+    }
+    assert_eq!(access(slot.path()), (0o710, 0, 60_001));
+    job.clone().for_container(Some((60_002, 60_002))).unwrap();
+    assert_eq!(access(slot.path()), (0o710, 0, 60_002));
+    assert_eq!(access(&job.dir()), (0o755, 60_002, 60_002));
+    job.clear().unwrap();
+    assert_eq!(access(slot.path()), (0o710, 0, 60_001));
+}
+
+#[test]
+fn parent_that_is_not_a_slot_is_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o1777)).unwrap();
+    let job = Workspace::create(dir.path().join(JOB_DIR), None).unwrap();
+    let job = job.for_container(some_user()).unwrap();
+    let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
+    assert_eq!((mode(dir.path()), mode(job.root())), (0o1777, 0o710));
+}
+
+#[test]
+fn action_cannot_be_written_over_the_shared_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = Workspace::create(dir.path().join("0"), some_user()).unwrap();
+    let (_, owner) = job.create_action_dir(Path::new("owner")).unwrap();
+    symlink("../..", owner.join("repository")).unwrap();
+    let error = job.create_action_dir(Path::new("owner/repository")).unwrap_err();
+    assert!(leaves_workspace(&error), "{error}");
+}
+
 /// Returns the current user, who needs no privileges to become the owner of the test's files.
 fn some_user() -> Option<(u32, u32)> {
     Some((geteuid().as_raw(), getegid().as_raw()))
@@ -141,7 +282,7 @@ fn some_user() -> Option<(u32, u32)> {
 fn extended_attributes_and_hard_links_are_removed_with_the_job() {
     let dir = tempfile::tempdir().unwrap();
     let workspace = Workspace::create(dir.path().join("job"), None).unwrap();
-    let (own, event) = (dir.path().join("own"), workspace.root().join("c/event.json"));
+    let (own, event) = (dir.path().join("own"), workspace.root().join("files/event.json"));
     fs::write(&own, "a person's").unwrap();
     fs::hard_link(&own, event).unwrap();
     let flags = rustix::fs::XattrFlags::empty();

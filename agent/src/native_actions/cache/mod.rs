@@ -197,12 +197,11 @@ fn validate_key(key: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sandbox::WORKSPACE;
 
     #[test]
     fn cache_version_matches_githubs_client() {
         // The expected hash is the version that @actions/cache 6.3.0 computes for `["d"]`.
-        let places = PathMapping::new(WORKSPACE.into(), [None, None, None]);
+        let places = PathMapping::new("/runner/work/n/n".into(), [None, None, None]);
         let version = version(&["d".to_owned()], &places);
         assert!(version.starts_with("27f8be18") && version.ends_with("f5ca"), "{version}");
     }

@@ -5,10 +5,9 @@
 //! Including the paths in the cache version would not work, because jobs with different paths could
 //! then not pass files to each other through the cache.
 //!
-//! A cache archive therefore begins with the directory paths of the job that saved it, unless that
-//! job used the standard paths that most jobs see (see `PathMapping`). The paths are stored in a
-//! zstd skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame holds a JSON list
-//! of pairs: the job's own path and the standard path.
+//! A cache archive therefore begins with the directory paths of the job that saved it. The paths
+//! are stored in a zstd skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame
+//! holds a JSON list of pairs: the job's own path and a fixed label (see `PathMapping`).
 
 use std::fs;
 use std::io::{self, Cursor, Read};
@@ -17,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use aho_corasick::{AhoCorasick, MatchKind};
 
-use super::path_mapping::PathMapping;
+use super::path_mapping::{LabelledPaths, PathMapping};
 
 /// File that marks the root directory of a virtual environment.
 pub(crate) const CONFIG_FILE: &str = "pyvenv.cfg";
@@ -27,21 +26,15 @@ const MAGIC: [u8; 4] = 0x184D_2A57_u32.to_le_bytes();
 /// Maximum size in bytes of the path frame, and of a file that is rewritten.
 const BYTES_MAX: u64 = 256 << 10;
 
-/// Returns the skippable zstd frame that records the job's directory paths, or nothing if the job
-/// uses the standard paths.
+/// Returns the skippable zstd frame that records the job's directory paths.
 pub(crate) fn frame(places: &PathMapping) -> io::Result<Vec<u8>> {
-    if places.mappings.is_empty() {
-        return Ok(Vec::new());
-    }
-    let json = serde_json::to_vec(&places.mappings)?;
+    let json = serde_json::to_vec(&places.labelled)?;
     Ok([&MAGIC[..], &(json.len() as u32).to_le_bytes(), &json].concat())
 }
 
 /// Reads the directory paths of the job that saved `archive`. Also returns a reader for the whole
 /// archive.
-pub(crate) fn read_saved_paths(
-    mut archive: impl Read,
-) -> io::Result<(Vec<(PathBuf, PathBuf)>, impl Read)> {
+pub(crate) fn read_saved_paths(mut archive: impl Read) -> io::Result<(LabelledPaths, impl Read)> {
     let mut head = vec![0; 8];
     archive.read_exact(&mut head)?;
     if head.starts_with(&MAGIC) {

@@ -12,7 +12,7 @@ use steading_workflow::action::{Action, ActionReference, RemoteAction, Runs, par
 use steading_workflow::job::{JobSpec, StepKind, StepSpec};
 use steading_workflow::{convert_forge_action, is_yaml};
 
-use crate::actions::fetch::{PrepareError, RunPins, ToolSearchPaths};
+use crate::actions::fetch::{DefaultSources, PrepareError, RunPins, ToolSearchPaths};
 use crate::exec::job_file_access::open_within_job;
 use crate::native_actions;
 use crate::runner::state::scope::DEPTH_MAX;
@@ -296,10 +296,9 @@ impl Job<'_> {
         }
         let RemoteAction { owner, repo, reference, .. } = action;
         let pins = RunPins { agents: host.agents.clone(), lease: host.lease };
-        let fetched_commit = host
-            .library
-            .get(action, workflow_identity::locked(self.state.spec, action), host.blobs, &pins)
-            .await?;
+        let defaults = DefaultSources::of_job(self.state.spec);
+        let locked = workflow_identity::locked(self.state.spec, action);
+        let fetched_commit = host.library.get(action, &defaults, locked, host.blobs, &pins).await?;
         let (commit, from) =
             (&fetched_commit.commit, if fetched_commit.fetched { "downloaded" } else { "cached" });
         self.log_line(&format!(
@@ -322,7 +321,7 @@ impl Job<'_> {
         let workspace = self.state.workspace.clone();
         let inside = PathBuf::from(path);
         let read = move || -> io::Result<Option<(String, Vec<u8>)>> {
-            let folder = workspace.dir().join(&inside);
+            let folder = workspace.step_paths().workspace.join(&inside);
             if open_within_job(&workspace, &folder)?
                 .is_some_and(|it| it.metadata().is_ok_and(|it| it.is_file()))
             {

@@ -235,6 +235,7 @@ impl Job<'_> {
                 host.runtime_api.register_job(host.lease, host.blobs.clone(), mode, github).await;
             let admission = admission
                 .map_err(|error| format!("cannot start the cache and artifact service: {error}"))?;
+            admission.set_layout(self.state.workspace);
             self.state
                 .secrets
                 .add_generated(&admission.token)
@@ -243,8 +244,8 @@ impl Job<'_> {
                 host.executor_mut().expose_port(admission.port(), self.state.workspace).await;
             opened.map_err(|error| {
                 format!(
-                    "cannot forward the cache and artifact service's port into the job \
-                     container: {error}"
+                    "cannot forward the cache and artifact service's port into the job's \
+                     network: {error}"
                 )
             })?;
             self.api_access = Some(Arc::new(admission));

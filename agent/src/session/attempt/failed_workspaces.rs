@@ -11,7 +11,7 @@ use steading_base::blocking;
 use steading_cas::remove_tree;
 
 use crate::cached::replace_path;
-use crate::exec::workspace::{StepPaths, Workspace};
+use crate::exec::workspace::{CONSTANT_REAL_HOME, JOB_DIR, StepPaths, Workspace};
 use crate::session::Agent;
 use crate::session::slots::SlotGuard;
 
@@ -35,8 +35,8 @@ pub(crate) async fn preserve_workspace(
     job: u64,
     (seen, variables): (StepPaths, BTreeMap<String, String>),
 ) {
-    let (enter_script_path, root) =
-        (enter_script_path(&agent.config.data_dir, job), agent.data_dir.slot(place.index));
+    let enter_script_path = enter_script_path(&agent.config.data_dir, job);
+    let root = agent.data_dir.slot(place.index).join(JOB_DIR);
     place.workspace = None;
     let moved = blocking(move || move_away(&root, &enter_script_path, &seen, variables)).await;
     if let Err(error) = moved.unwrap_or_else(|panicked| Err(io::Error::other(panicked))) {
@@ -64,13 +64,15 @@ fn move_away(
     remove_tree(dir)?;
     Workspace::remove_secrets(root)?;
     fs::rename(root, dir)?;
-    let places = Workspace::main_dirs(dir);
-    let [workspace, temp, home, tools] = places.each_ref().map(|place| place.display().to_string());
+    let kept = StepPaths::below(dir, seen.workspace.file_name().unwrap_or_default());
+    let [workspace, temp, home, tools] =
+        [kept.workspace, kept.temp, kept.home, kept.tools].map(|path| path.display().to_string());
     for value in variables.values_mut() {
         for (from, to) in [
-            (&seen.workspace, &workspace),
+            (seen.workspace.as_path(), &workspace),
             (&seen.temp, &temp),
             (&seen.home, &home),
+            (Path::new(CONSTANT_REAL_HOME), &home),
             (&seen.tools, &tools),
         ] {
             if let Some(moved) = replace_path(value.as_bytes(), &from.to_string_lossy(), to) {

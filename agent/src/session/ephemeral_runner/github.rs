@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -37,6 +38,7 @@ use crate::github_runner_hooks::{
     CONTAINER_COMMAND, HookRequest, HookResult, NODE, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND,
     Started,
 };
+use crate::network::JobNetwork;
 use crate::process::Exit;
 use crate::runner::JobEnd;
 use crate::session::offered_job::Job;
@@ -70,6 +72,8 @@ pub(in crate::session) struct HookBinary(OnceCell<PathBuf>);
 struct Hooks<'a> {
     hired: RunnerAttempt<'a>,
     job: &'a Job,
+    workspace: &'a Workspace,
+    network: JobNetwork,
     cache_proxy_token: Option<&'a str>,
     /// Set by the first job-started request. Later ones are rejected, because the job itself could
     /// forge them.
@@ -101,8 +105,9 @@ pub(super) async fn run(
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
     // The job's steps are unknown, so start the cache proxy now and give steps only its address.
     // Errors are ignored, because the job also works without the proxy.
-    let door =
-        async { place.cache_proxy?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
+    let (cache_proxy, network) = (place.cache_proxy, place.network.clone());
+    let expose = |address: SocketAddr, _| network.forward_host_port(address.port());
+    let door = async { cache_proxy?.open(expose).await.ok() }.await;
     variables.extend(door.iter().flat_map(|door| door.variables()));
     let argv = vec![place.root().join(LISTENER).to_string_lossy().into_owned(), "run".to_owned()];
     let command = place.command(argv, variables);
@@ -110,6 +115,8 @@ pub(super) async fn run(
     let hooks = Hooks {
         hired,
         job,
+        workspace,
+        network,
         cache_proxy_token: door.map(|door| door.token.as_str()),
         job_started: AtomicBool::new(false),
         admission: OnceLock::new(),
@@ -295,7 +302,10 @@ impl Hooks<'_> {
                 format!("cannot start the cache and artifact service for actions: {error}"),
             )
         };
-        let _ = self.admission.set(admitted.map_err(why)?);
+        let access = admitted.map_err(why)?;
+        access.set_layout(self.workspace);
+        self.network.forward_host_port(access.port()).await.map_err(why)?;
+        let _ = self.admission.set(access);
         Ok(notice)
     }
 }
@@ -316,8 +326,10 @@ async fn prepare(
     workspace: &Workspace,
 ) -> io::Result<Vec<(String, String)>> {
     let data_dir = hired.agent.config.data_dir.clone();
-    let copy =
-        || async { blocking(move || copy_program(&data_dir)).await.map_err(io::Error::other)? };
+    let owner = workspace.keeper();
+    let copy = || async {
+        blocking(move || copy_program(&data_dir, owner)).await.map_err(io::Error::other)?
+    };
     let (program, workspace) =
         (hired.agent.program.0.get_or_try_init(copy).await?.clone(), workspace.clone());
     let prepare = move || {
@@ -357,8 +369,8 @@ async fn prepare(
 /// the job sees the machine's real paths, these are the slot's directory, the parent directory of
 /// all slots, and the agent's directory. None of the names in them is secret. This function blocks.
 fn make_listable(workspace: &Workspace) -> io::Result<()> {
-    if workspace.user().is_some() && workspace.step_paths().workspace == workspace.dir() {
-        for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {
+    if workspace.user().is_some() && !workspace.has_constant_paths() {
+        for (folder, mode) in workspace.root().ancestors().skip(1).zip([0o750, 0o755, 0o755]) {
             fs::set_permissions(folder, fs::Permissions::from_mode(mode))?;
         }
         // If the path lies under the job's private `/tmp`, recreate its ancestors there.
@@ -371,10 +383,12 @@ fn make_listable(workspace: &Workspace) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the running binary into the data directory. This function blocks.
-fn copy_program(data_dir: &Path) -> io::Result<PathBuf> {
+/// Copies the running binary into the data directory. All jobs share the copy, so it gets an
+/// `owner` that no job can become. This function blocks.
+fn copy_program(data_dir: &Path, owner: Option<u32>) -> io::Result<PathBuf> {
     let mut copy = tempfile::NamedTempFile::new_in(data_dir)?;
     io::copy(&mut fs::File::open("/proc/self/exe")?, copy.as_file_mut())?;
+    std::os::unix::fs::fchown(copy.as_file(), owner, None)?;
     copy.as_file().set_permissions(fs::Permissions::from_mode(0o555))?;
     let path = data_dir.join("hooks");
     copy.into_temp_path().persist(&path)?;

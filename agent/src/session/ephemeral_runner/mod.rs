@@ -37,6 +37,7 @@ use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
+use crate::network::JobNetwork;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::runner::JobEnd;
 pub(super) use github::HookBinary;
@@ -66,6 +67,7 @@ pub(super) struct RunnerEnvironment<'a> {
     /// The base environment variables of the runner, and therefore of every step.
     pub(super) environment: std::collections::BTreeMap<String, String>,
     pub(super) cache_proxy: Option<&'a JobCacheProxy>,
+    pub(super) network: JobNetwork,
 }
 
 /// Runs the forge's official runner for one forge job. The runner appears as the only step of the
@@ -83,6 +85,7 @@ pub(super) async fn run_runner(
         ..v1::StepProgress::default()
     };
     agent.report_step(held, running.clone());
+    place.network.forward_urls([&spec.server]).await;
     // Install and register the runner concurrently, because one waits for the disk and the other
     // for the forge.
     let ready =
@@ -112,7 +115,8 @@ pub(super) async fn run_runner(
 
 /// Installs the runner's files in the workspace. They take hundreds of megabytes, so a job with a
 /// dedicated user gets hard links instead of copies. The job cannot modify them, because its user
-/// owns neither the files nor their directories.
+/// owns neither the files nor their directories. A job whose `sudo` could modify the store's files
+/// gets copies.
 async fn install_runner(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks = |why: String| {
         Box::new(JobEnd::failed(
@@ -133,8 +137,11 @@ async fn install_runner(job: &Job, workspace: &Workspace) -> Result<(), Box<JobE
         .ok_or_else(|| lacks("the agent has no local blob store".to_owned()))?;
     let workspace = workspace.clone();
     let put = blocking(move || {
-        let how =
-            if workspace.user().is_some() { Materialize::LOWER } else { Materialize::WRITABLE };
+        let how = if workspace.may_change_agent_files() {
+            Materialize::WRITABLE
+        } else {
+            Materialize::LOWER
+        };
         materialize_in(&store, &root, &workspace.open()?, &how)?;
         drop(tree);
         anyhow::Ok(())

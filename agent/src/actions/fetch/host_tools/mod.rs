@@ -13,6 +13,8 @@
 //!   full installation.
 //! - Go is symlinked, so a step that writes through the links changes the machine's Go.
 //! - JDKs are not added, because `keytool` would write through the symlinks to the machine's JDK.
+//! - An installation is offered only if the job sees the same files as the agent. A setup action
+//!   would otherwise report success, and steps would run another version from `PATH`.
 //! - If jobs run as separate users, each job has a fresh tool cache. Otherwise one project could
 //!   install programs that another project runs.
 
@@ -20,6 +22,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -28,8 +31,8 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use steading_cas::remove_tree;
 
+use crate::exec::job_file_access::open_for;
 use crate::exec::workspace::Workspace;
-use crate::util::traversable_dirs::closed_to_others;
 
 /// Maximum number of tool installations added to the tool cache at once.
 const FOUND_MAX: usize = 100;
@@ -80,7 +83,7 @@ const POETRY_HOOK: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: s
 const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack", "distutils"];
 
 /// Suffix of the marker file that identifies a tool cache entry as created by the agent. Such
-/// entries are recreated for each job.
+/// entries are recreated for each job. The file holds the path of the host's installation.
 const MARKER_SUFFIX: &str = "steading";
 
 /// A tool installation found on the host.
@@ -103,6 +106,16 @@ enum Content {
     /// A virtual environment based on `program`. `packages` is the host's directory that contains
     /// pip.
     Python { program: PathBuf, minor: String, packages: Option<PathBuf> },
+}
+
+impl Content {
+    /// Returns the host's file or directory that the entry is made from.
+    fn source(&self) -> PathBuf {
+        match self {
+            Self::Directory(source) | Self::Python { program: source, .. } => source.clone(),
+            Self::Node(bin) => bin.join("node"),
+        }
+    }
 }
 
 /// The locations to search for installed tools.
@@ -144,7 +157,7 @@ pub(super) fn find(action: &str, earlier: &[String], at: &ToolSearchPaths) -> Ve
     found
 }
 
-/// Adds the tools that the job's user can access to the tool cache. Entries that an action
+/// Adds the tools that the job can access to the tool cache. Entries that an action
 /// installed are left alone. Performs blocking I/O.
 pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
     let arch = match std::env::consts::ARCH {
@@ -152,21 +165,9 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
         "aarch64" => "arm64",
         other => other,
     };
-    let mut failed = Ok(());
-    // Remove entries for versions that the host no longer has, so that no action selects a broken
-    // entry. Jobs with a dedicated user need no cleanup, because their tool cache starts empty.
-    for name in
-        BTreeSet::from_iter(tools.iter().map(|it| it.name).filter(|_| workspace.user().is_none()))
-    {
-        let folder = workspace.host_path(&workspace.step_paths().tools.join(name));
-        let is_gone =
-            |version: &str| !tools.iter().any(|it| it.name == name && it.version == version);
-        for gone in entry_names(&folder, is_gone).map(|version| folder.join(version)) {
-            if gone.join(format!("{arch}.{MARKER_SUFFIX}")).exists() {
-                failed = failed.and(remove_tree(&gone));
-            }
-        }
-    }
+    // A dedicated user's tool cache starts empty.
+    let mut failed =
+        if workspace.user().is_none() { remove_outdated(tools, arch, workspace) } else { Ok(()) };
     for tool in tools {
         // Continue with the other tools if one fails.
         if let Err(error) = put(tool, arch, workspace) {
@@ -177,38 +178,99 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
     failed
 }
 
+/// Removes the entries of earlier jobs whose installation is gone, replaced or hidden from this
+/// job, so that no action selects a broken entry.
+fn remove_outdated(found: &[Tool], arch: &str, workspace: &Workspace) -> io::Result<()> {
+    let cache = workspace.host_path(&workspace.step_paths().tools);
+    for name in entry_names(&cache, |_| true) {
+        let versions = Vec::from_iter(found.iter().filter(|it| it.name == name));
+        for version in entry_names(&cache.join(&name), |_| true) {
+            let entry = cache.join(&name).join(&version);
+            let marker = entry.join(format!("{arch}.{MARKER_SUFFIX}"));
+            let Ok(source) = fs::read(marker) else { continue };
+            let source = Path::new(OsStr::from_bytes(&source));
+            let is_replaced =
+                !versions.is_empty() && versions.iter().all(|it| it.version != version);
+            if is_replaced || !source.exists() || !is_same_for_job(workspace, source) {
+                remove_tree(&entry)?;
+            }
+        }
+    }
+    Ok(())
+}
+
 fn put(
     Tool { name, version, content }: &Tool,
     arch: &str,
     workspace: &Workspace,
 ) -> io::Result<()> {
-    let (Content::Directory(source)
-    | Content::Node(source)
-    | Content::Python { program: source, .. }) = content;
-    if workspace.user().is_some() && !closed_to_others(source)?.is_empty() {
+    let source = content.source();
+    if !is_same_for_job(workspace, &source) {
         return Ok(());
     }
-    let folder = workspace.create_dir(&workspace.step_paths().tools.join(name).join(version))?;
-    let (at, complete) = (folder.path().join(arch), format!("{arch}.complete"));
-    let offered = folder.path().join(format!("{arch}.{MARKER_SUFFIX}"));
-    if folder.path().join(&complete).exists() && !offered.exists() {
+    // Steps may already be running and can replace anything in the tool cache, so use the handle
+    // and follow no symlinks.
+    let dir = workspace.create_dir(&workspace.step_paths().tools.join(name).join(version))?;
+    let (complete, marker) = (format!("{arch}.complete"), format!("{arch}.{MARKER_SUFFIX}"));
+    if dir.kind(complete.as_ref())?.is_some() && dir.kind(marker.as_ref())?.is_none() {
         return Ok(());
     }
     // Recreate the entry, because the host's installation may have changed or an earlier job may
     // have modified the entry.
-    remove_tree(&at)?;
-    fs::write(&offered, "")?;
+    [complete.as_str(), arch, marker.as_str()].into_iter().try_for_each(|name| dir.remove(name))?;
+    // For a dedicated user, build the entry where the job cannot reach it.
+    let staging = match workspace.root().parent().filter(|_| workspace.user().is_some()) {
+        Some(slot) => slot.to_owned(),
+        None => dir.fd_path(),
+    };
+    let staging = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir_in(staging)?;
+    let at = staging.path().join(arch);
     match content {
         Content::Directory(place) => put_directory(place, &at)?,
         Content::Node(place) => put_node(place, &at)?,
         Content::Python { program, minor, packages } => {
-            put_python(program, (version, minor), packages.as_deref(), &at)?;
+            let packages = packages.as_deref().filter(|it| is_same_for_job(workspace, it));
+            put_python(program, (version, minor), packages, &at)?;
         }
+    }
+    if !links_work_in_job(workspace, &at)? {
+        return Ok(());
     }
     if workspace.user().is_some() {
         chown_recursively(workspace, &at)?;
     }
-    fs::write(folder.path().join(complete), "")
+    workspace.replace_in(&dir, &marker, source.as_os_str().as_bytes())?;
+    fs::rename(at, dir.fd_path().join(arch))?;
+    workspace.replace_in(&dir, &complete, b"")
+}
+
+/// Whether every absolute symlink below `dir` leads to the same file for the job as for the agent.
+fn links_work_in_job(workspace: &Workspace, dir: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let (kind, path) = (entry.file_type()?, entry.path());
+        let works = if kind.is_symlink() {
+            let target = fs::read_link(path)?;
+            target.is_relative() || !target.exists() || is_same_for_job(workspace, &target)
+        } else {
+            !kind.is_dir() || links_work_in_job(workspace, &path)?
+        };
+        if !works {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether the job can read the host's file or directory at `path`. An overlay changes a file's
+/// device and inode, so this compares the size and modification time.
+fn is_same_for_job(workspace: &Workspace, path: &Path) -> bool {
+    let version = |it: fs::Metadata| it.is_file().then(|| (it.len(), it.modified().ok()));
+    let for_job = open_for(workspace, path).ok().flatten();
+    let for_job = for_job.and_then(|opened| fs::File::from(opened).metadata().ok());
+    for_job.zip(fs::metadata(path).ok()).is_some_and(|(job, host)| version(job) == version(host))
 }
 
 /// Adds a tool as individual symlinks. A cacheable step's sandbox can then use the host's binaries

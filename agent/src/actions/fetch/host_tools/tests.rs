@@ -107,17 +107,70 @@ fn host_tool_files_keep_their_owner() {
     }
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    fs::create_dir_all(dir.path().join("sdk/bin")).unwrap();
-    fs::write(dir.path().join("sdk/bin/go"), "").unwrap();
-    fs::write(dir.path().join("sdk/VERSION"), "go1.27.3\n").unwrap();
-    let path = dir.path().join("sdk/bin").display().to_string();
-    let found = find("setup-go", &[], &ToolSearchPaths { path, home: None, pyenv: None });
+    let found = install_go(dir.path());
     assert_eq!(found.len(), 1);
     let workspace = Workspace::create(dir.path().join("work/0"), Some((70_000, 70_000)));
-    offer(&found, &workspace.unwrap()).unwrap();
+    let workspace = workspace.unwrap();
+    offer(&found, &workspace).unwrap();
+    assert_eq!(complete_entries(&workspace), 1);
     for file in ["sdk", "sdk/bin/go", "sdk/VERSION"] {
         assert_eq!(fs::metadata(dir.path().join(file)).unwrap().uid(), 0, "{file}");
     }
+}
+
+#[test]
+fn tool_that_the_job_cannot_see_is_not_offered() {
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let found = install_go(dir.path());
+    let workspace = Workspace::create(dir.path().join("work/0"), None).unwrap();
+    offer(&found, &workspace).unwrap();
+    assert_eq!(complete_entries(&workspace), 1);
+    // The next job shares the tool cache, and its private `/tmp` hides the installation.
+    let workspace = workspace.with_home().with_mounts(true);
+    offer(&found, &workspace).unwrap();
+    assert_eq!(complete_entries(&workspace), 0);
+}
+
+#[test]
+fn entry_of_an_uninstalled_tool_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let workspace = Workspace::create(dir.path().join("work/0"), None).unwrap();
+    offer(&install_go(dir.path()), &workspace).unwrap();
+    assert_eq!(complete_entries(&workspace), 1);
+    fs::remove_dir_all(dir.path().join("sdk")).unwrap();
+    offer(&[], &workspace).unwrap();
+    assert_eq!(complete_entries(&workspace), 0);
+}
+
+#[test]
+fn symlinks_in_the_tool_cache_are_not_written_through() {
+    let dir = tempfile::tempdir().unwrap();
+    let workspace = Workspace::create(dir.path().join("work/0"), None).unwrap();
+    let (entry, other) = (workspace.step_paths().tools.join("go/1.27.3"), dir.path().join("other"));
+    let found = install_go(dir.path());
+    fs::write(&other, "unchanged").unwrap();
+    fs::create_dir_all(&entry).unwrap();
+    for name in ["x.steading", "x.complete"] {
+        symlink(&other, entry.join(name)).unwrap();
+    }
+    put(&found[0], "x", &workspace).unwrap();
+    assert!(entry.join("x/bin/go").is_file());
+    assert_eq!(fs::read_to_string(other).unwrap(), "unchanged");
+}
+
+/// Creates a Go installation in `dir/sdk`, and returns it as `setup-go` finds it.
+fn install_go(dir: &Path) -> Vec<Tool> {
+    fs::create_dir_all(dir.join("sdk/bin")).unwrap();
+    fs::write(dir.join("sdk/bin/go"), "").unwrap();
+    fs::write(dir.join("sdk/VERSION"), "go1.27.3\n").unwrap();
+    let path = dir.join("sdk/bin").display().to_string();
+    find("setup-go", &[], &ToolSearchPaths { path, home: None, pyenv: None })
+}
+
+/// Counts the entries that `setup-go` would accept for that installation.
+fn complete_entries(workspace: &Workspace) -> usize {
+    let entry = workspace.host_path(&workspace.step_paths().tools.join("go/1.27.3"));
+    entry_names(&entry, |name| name.ends_with(".complete")).count()
 }
 
 #[test]

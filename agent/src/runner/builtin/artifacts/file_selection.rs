@@ -85,9 +85,8 @@ impl FileSelection {
             let path = begin.to_string_lossy();
             let path = path.trim_start_matches('/');
             let entry = if is_folder(&found) {
-                let outside = workspace.host_path(begin);
                 let patterns = self.patterns.below(path);
-                let (dir, stopped) = (Dir::from_fd(found, outside), || stop.is_cancelled());
+                let (dir, stopped) = (Dir::from_fd(found, begin.clone()), || stop.is_cancelled());
                 let folder = capture_followed(store, &dir, &patterns, workspace, &stopped)?;
                 if folder.entries.is_empty() {
                     continue;
@@ -147,7 +146,7 @@ fn is_hidden(path: &Path) -> bool {
 /// Opens `path`, given as seen by steps.
 fn open(workspace: &Workspace, path: &Path) -> Result<Option<OwnedFd>, SelectionError> {
     let failed = |source| SelectionError::Open { path: path.to_owned(), source };
-    open_for(workspace, &workspace.host_path(path)).map_err(failed)
+    open_for(workspace, path).map_err(failed)
 }
 
 fn is_folder(opened: &OwnedFd) -> bool {
@@ -207,7 +206,7 @@ mod tests {
             // `~` is the home directory.
             ("~/h.txt", "h.txt"),
             ("~", "h.txt"),
-            ("~/h.txt\ndist/a.txt", "h/h.txt w/w/dist/a.txt"),
+            ("~/h.txt\ndist/a.txt", "home/runner/h.txt work/r/r/dist/a.txt"),
             // Hidden files are excluded, except for files named explicitly inside a hidden
             // directory.
             ("shown", "f"),
@@ -247,8 +246,8 @@ mod tests {
     fn symlinks_resolve_as_steps_see_them() {
         let fixture = Fixture::new();
         let workspace = fixture.workspace.clone().with_mounts(true);
-        symlink("/runner/work/w/dist/lib", fixture.workspace.dir().join("one")).unwrap();
-        symlink("/runner/work/w/one", fixture.workspace.dir().join("two")).unwrap();
+        symlink("/runner/work/r/r/dist/lib", fixture.workspace.dir().join("one")).unwrap();
+        symlink("/runner/work/r/r/one", fixture.workspace.dir().join("two")).unwrap();
         let chosen =
             FileSelection::parse("two/c.txt", false, &workspace.step_paths().workspace, None)
                 .unwrap();
@@ -312,33 +311,34 @@ mod tests {
             // A parent directory's name may contain glob characters.
             let root = dir.path().join("a {b}");
             let workspace = Workspace::create(root.clone(), None).unwrap();
+            let workspace = workspace.for_repository("o/r").unwrap();
             let files = [
-                "w/w/README",
-                "w/w/dist/a.txt",
-                "w/w/dist/b.tmp",
-                "w/w/dist/lib/c.txt",
-                "w/w/dist/lib/d.tmp",
-                "w/w/odd/{a,b}",
-                "w/w/odd/a",
-                "w/w/odd/[x",
-                "w/w/shown/f",
-                "w/w/shown/.env",
-                "w/w/shown/sub/.x/y",
-                "w/w/.hidden/f",
-                "h/h.txt",
+                "work/r/r/README",
+                "work/r/r/dist/a.txt",
+                "work/r/r/dist/b.tmp",
+                "work/r/r/dist/lib/c.txt",
+                "work/r/r/dist/lib/d.tmp",
+                "work/r/r/odd/{a,b}",
+                "work/r/r/odd/a",
+                "work/r/r/odd/[x",
+                "work/r/r/shown/f",
+                "work/r/r/shown/.env",
+                "work/r/r/shown/sub/.x/y",
+                "work/r/r/.hidden/f",
+                "home/runner/h.txt",
             ];
             for file in files.map(|file| root.join(file)) {
                 std::fs::create_dir_all(file.parent().unwrap()).unwrap();
                 std::fs::write(file, "").unwrap();
             }
-            let links = root.join("w/w/links");
+            let links = root.join("work/r/r/links");
             std::fs::create_dir_all(links.join("empty")).unwrap();
             nix::unistd::mkfifo(&links.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
             symlink("../dist/lib", links.join("dir")).unwrap();
-            symlink(root.join("w/w/README"), links.join("file")).unwrap();
+            symlink(root.join("work/r/r/README"), links.join("file")).unwrap();
             symlink("/nowhere", links.join("broken")).unwrap();
             symlink(".", links.join("back")).unwrap();
-            Self { _dir: dir, store, workspace, home: root.join("h") }
+            Self { _dir: dir, store, workspace, home: root.join("home/runner") }
         }
 
         fn taken(&self, paths: &str, hidden: bool) -> String {
