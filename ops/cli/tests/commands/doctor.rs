@@ -24,7 +24,23 @@ fn doctor_lists_found_tools_and_fixes_for_missing_tools() {
         let is_found = finding["found"].is_string();
         assert!(is_found != finding["missing"]["remedy"].is_string(), "{finding}");
     }
-    assert_eq!(findings.len(), 6);
+    let names = Vec::from_iter(findings.iter().map(|it| it["name"].as_str().unwrap()));
+    assert_eq!(
+        names.join(", "),
+        "git, node, docker, podman, isolation, control groups, memory limits, job processes, \
+         job network, metadata guard, disposable root"
+    );
+}
+
+#[test]
+fn doctor_finds_all_isolation_as_root() {
+    if !nix::unistd::geteuid().is_root() {
+        return steading_capabilities::skip("root", "a disposable root requires root");
+    }
+    let report = TestDir::empty().run(&["doctor"]).assert_exit(0);
+    for found in ["job processes", "job network     veth", "metadata guard", "disposable root"] {
+        assert!(report.out.contains(&format!("found    {found}")), "{found}: {report}");
+    }
 }
 
 fn which(program: &str) -> std::path::PathBuf {

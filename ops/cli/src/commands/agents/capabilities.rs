@@ -45,7 +45,11 @@ impl Missing<'_> {
     pub(crate) const fn severity(&self) -> Severity {
         match self.capability {
             Capability::Containers | Capability::SlotUsers => Severity::Problem,
-            Capability::Sandbox | Capability::Unspecified => Severity::Warning,
+            Capability::Sandbox
+            | Capability::JobNetwork
+            | Capability::JobProcesses
+            | Capability::DisposableRoot
+            | Capability::Unspecified => Severity::Warning,
             Capability::ResourceLimits => Severity::Note,
         }
     }
@@ -66,7 +70,16 @@ impl fmt::Display for Missing<'_> {
             Capability::Containers => "cannot run containers",
             Capability::SlotUsers => "cannot run jobs as separate users",
             Capability::Sandbox => "cannot create the sandbox for cached steps",
-            Capability::ResourceLimits => "cannot enforce the `resources` of jobs",
+            Capability::ResourceLimits => "cannot use cgroups to enforce the `resources` of jobs",
+            Capability::JobNetwork => {
+                "cannot give each job its own network, so jobs run one at a time on each agent"
+            }
+            Capability::JobProcesses => {
+                "cannot give each job its own process namespace, so jobs see the host's processes"
+            }
+            Capability::DisposableRoot => {
+                "cannot give each job a disposable root, so steps cannot use `sudo`"
+            }
             Capability::Unspecified => {
                 "cannot provide a capability that this version of `stead` does not know"
             }
@@ -100,10 +113,21 @@ mod tests {
             Vec::from_iter(groups.iter().map(Missing::to_string)),
             [
                 "1 agent in pool `docker` cannot run containers; `docker-7` reports: error 7",
-                "100 agents in pool `pods` cannot enforce the `resources` of jobs; `pods-0` \
-                 reports: error 0",
+                "100 agents in pool `pods` cannot use cgroups to enforce the `resources` of jobs; \
+                 `pods-0` reports: error 0",
             ]
         );
         assert_eq!([0, 1].map(|at| groups[at].severity()), [Severity::Problem, Severity::Note]);
+
+        for (capability, effect) in [
+            (Capability::JobNetwork, "jobs run one at a time"),
+            (Capability::JobProcesses, "jobs see the host's processes"),
+            (Capability::DisposableRoot, "steps cannot use `sudo`"),
+        ] {
+            let agents = [agent("old", 1, capability)];
+            let group = &missing(&agents)[0];
+            assert!(group.to_string().contains(effect), "{group}");
+            assert_eq!(group.severity(), Severity::Warning);
+        }
     }
 }

@@ -1,16 +1,15 @@
 //! `stead doctor`: checks this machine for the tools and kernel features that jobs need, and
 //! suggests fixes.
 
+mod isolation;
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_agent::exec::limits::Cgroups;
-use steading_agent::sandbox::{self, Support};
 
-use crate::host;
 use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::text::{clean, columns, wrap_lines};
@@ -24,16 +23,8 @@ const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
 const PODMAN_MIN: (u32, u32) = (4, 6);
 const PASST_SINCE: u32 = 5;
 
-/// Rootless containers need access to this device for networking.
+/// Rootless containers and user-mode network stacks need access to this device.
 const TUN: &str = "/dev/net/tun";
-
-/// Sysctls that can block unprivileged user namespaces, as (name, blocking value, permitting
-/// value).
-const NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
-    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
-    ("kernel.unprivileged_userns_clone", "0", "1"),
-    ("user.max_user_namespaces", "0", "15000"),
-];
 
 #[derive(clap::Args, Debug)]
 pub struct Doctor {
@@ -70,14 +61,9 @@ enum State {
 /// [`Failure::Farm`] if the temporary directory for the checks cannot be created.
 pub(crate) async fn run(args: Doctor) -> Result<(), Failure> {
     let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let findings = [
-        git().await,
-        node(scratch.path()).await,
-        docker().await,
-        podman().await,
-        isolation(scratch.path())?,
-        control_groups()?,
-    ];
+    let mut findings =
+        vec![git().await, node(scratch.path()).await, docker().await, podman().await];
+    findings.extend(isolation::findings(scratch.path()).await?);
     if args.json {
         return output::line(serde_json::json!({ "findings": findings }));
     }
@@ -153,16 +139,13 @@ pub(crate) async fn check_podman() -> Result<String, (String, String)> {
     if major < PODMAN_MIN {
         return Err((format!("Podman {version} is too old"), needs.to_owned()));
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let has = |name| std::env::split_paths(&path).any(|folder| folder.join(name).is_file());
-    if !(has("slirp4netns") || major.0 >= PASST_SINCE && has("pasta")) {
+    if !(is_on_path("slirp4netns") || major.0 >= PASST_SINCE && is_on_path("pasta")) {
         return Err((
             "Podman has no network backend for rootless containers".to_owned(),
             needs.to_owned(),
         ));
     }
-    let is_open = std::fs::metadata(TUN).is_ok_and(|it| it.permissions().mode() & 0o006 == 0o006);
-    match is_open {
+    match is_tun_open_to_all() {
         true => Ok(version),
         false => {
             Err((format!("only root can access `{TUN}`"), format!("run `sudo chmod 666 {TUN}`")))
@@ -170,41 +153,13 @@ pub(crate) async fn check_podman() -> Result<String, (String, String)> {
     }
 }
 
-/// Checks whether cached steps can run in their own Linux namespaces.
-fn isolation(scratch: &Path) -> Result<Finding, Failure> {
-    let state = match sandbox::support(&host::program()?, scratch) {
-        Support::Enforced => State::Found("Linux namespaces".to_owned()),
-        Support::Missing(why) => {
-            let is_so = |name: &str, value: &str| {
-                let file = Path::new("/proc/sys").join(name.replace('.', "/"));
-                std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value)
-            };
-            let bar = NAMESPACE_SYSCTLS.iter().find(|(name, bars, _)| is_so(name, bars));
-            let remedy = match bar {
-                Some((name, _, lets)) => format!("run `sudo sysctl -w {name}={lets}`"),
-                None => "if this is a container, start it with `--privileged`".to_owned(),
-            };
-            State::Missing { why, remedy }
-        }
-    };
-    Ok(Finding { name: "isolation", gives: "storing the results of cached steps", state })
+fn is_on_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-fn control_groups() -> Result<Finding, Failure> {
-    let state = match Cgroups::create(&host::program()?) {
-        Ok(groups) => {
-            groups.remove();
-            match groups.missing() {
-                None => State::Found("memory, CPU and process limits".to_owned()),
-                Some(missing) => State::Found(format!("partial; missing controllers: {missing}")),
-            }
-        }
-        Err(why) => {
-            let remedy = "run as root, or use `systemd-run --user --scope -p Delegate=yes stead …`";
-            State::Missing { why, remedy: remedy.to_owned() }
-        }
-    };
-    Ok(Finding { name: "control groups", gives: "memory and CPU limits for jobs", state })
+fn is_tun_open_to_all() -> bool {
+    std::fs::metadata(TUN).is_ok_and(|it| it.permissions().mode() & 0o006 == 0o006)
 }
 
 /// Runs a program and returns the first non-empty line of its output.
