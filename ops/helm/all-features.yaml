@@ -41,8 +41,17 @@ pools:
     docker: {enabled: false}
     spare: 0
     actions: []
-    extraVolumes: [{name: tools, emptyDir: {}}]
-    extraVolumeMounts: [{name: tools, mountPath: /opt/tools}]
+    allowMetadata: true
+    extraVolumes:
+      - {name: tools, emptyDir: {}}
+      - {name: datasets, emptyDir: {}}
+      - {name: public, secret: {secretName: public, defaultMode: 0444}}
+      - {name: private, secret: {secretName: private, defaultMode: 0440}}
+    extraVolumeMounts:
+      - {name: tools, mountPath: /opt/tools}
+      - {name: datasets, mountPath: /datasets}
+      - {name: public, mountPath: /var/run/public}
+      - {name: private, mountPath: /private}
 privateCA: |
   -----BEGIN CERTIFICATE-----
   -----END CERTIFICATE-----

@@ -21,7 +21,7 @@ COPY stead /usr/local/bin/stead
 
 FROM ${ENGINE_BASE} AS engine
 COPY install-packages engine/packages /usr/local/share/steading/
-RUN /usr/local/share/steading/install-packages
+RUN /usr/local/share/steading/install-packages && rm -rf /var/lib/apt/lists/*
 # Older versions cannot set the MTU of new networks, and round the 64-bit numbers in a container's configuration.
 RUN apt-get satisfy --simulate "docker.io (>= 24), jq (>= 1.7)"
 COPY engine/engine engine/engine-ready /usr/local/bin/
@@ -38,7 +38,10 @@ FROM ${DOCKER_BASE} AS docker-cli
 FROM ${AGENT_BASE} AS agent
 COPY install-packages agent/packages /usr/local/share/steading/
 ARG EXTRA_PACKAGES=""
-RUN /usr/local/share/steading/install-packages "${EXTRA_PACKAGES}"
+# As on GitHub's runners, `sudo apt-get install` asks no questions, and the package lists stay in the image.
+RUN /usr/local/share/steading/install-packages "${EXTRA_PACKAGES}" && \
+    echo 'debconf debconf/frontend select Noninteractive' | debconf-set-selections
+COPY agent/apt.conf /etc/apt/apt.conf.d/90steading
 COPY agent/pip.conf /etc/pip.conf
 COPY --from=docker-cli /usr/local/bin/docker /usr/local/bin/docker
 COPY --from=docker-cli /usr/local/libexec/docker/cli-plugins /usr/local/libexec/docker/cli-plugins
@@ -50,6 +53,6 @@ RUN ln -sf ../lib/node_modules/npm/bin/npm-cli.js /usr/local/bin/npm && \
       ln -sf ../lib/node_modules/corepack/dist/corepack.js /usr/local/bin/corepack; \
     fi && \
     npm --version && docker buildx version && docker compose version
-# The agent runs as root, so that it can give each job its own user and a sandbox.
+# The agent runs as root, so that it can give each job its own user, network and root directory.
 ENTRYPOINT ["/usr/local/bin/stead", "agent"]
 COPY stead /usr/local/bin/stead

@@ -101,6 +101,8 @@ poolDefaults:
   fallbackSeconds: 120
   spot: false
   preemption: ''
+  # Lets jobs reach the cloud's metadata server, and read any credentials that it gives to the pod.
+  allowMetadata: false
   # Lets jobs finish during a node upgrade. A spot pool sets the time that its pods get on preemption.
   terminationGracePeriodSeconds: 3600
   # One pod fits a node with 4 CPUs and 16 GiB, beside the cloud's own pods and the Docker sidecar. The limits on
@@ -108,8 +110,9 @@ poolDefaults:
   resources:
     requests: {cpu: 3200m, memory: 11Gi, ephemeral-storage: 40Gi}
   image: ''
-  actions: ['*=https://github.com/{owner}/{repo}']
-  # With the Docker sidecar, every job can become root in its pod. Read ops/docs/pools.md first.
+  # `default` is the project's forge or GitHub. Put mirrors before it, as PATTERN=SOURCE. An empty list fetches none.
+  actions: [default]
+  # With the Docker sidecar, every job can take control of its pod. Read ops/docs/pools.md first.
   docker:
     enabled: false
     image: ''
@@ -129,6 +132,7 @@ poolDefaults:
   extraArgs: []
   extraEnv: []
   extraVolumes: []
+  # Jobs share these mounts. Below /usr, /etc, /var and /opt, each job gets a copy and its changes are discarded.
   extraVolumeMounts: []
 
 # CA certificates in PEM format that coordinators, agents, jobs and Docker trust in addition to the public CAs.

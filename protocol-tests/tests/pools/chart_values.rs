@@ -49,9 +49,32 @@ fn pool_overrides_defaults_even_with_false_zero_and_empty_values() {
         let name = format!("\n  name: \"{name}\"\n");
         pools.split("\n---\n").find(|pool| pool.contains(&name)).expect("the pool is rendered")
     };
-    for default in ["name: engine", "--containers=trusted", "--actions=", "spare: \"1\""] {
+    for default in ["name: engine", "--containers=trusted", "--actions=default", "spare: \"1\""] {
         assert!(pool("agents").contains(default), "{default}");
         assert!(!pool("007").contains(default), "{default}");
+    }
+    assert!(pool("007").contains("--actions=none"));
+}
+
+#[test]
+fn jobs_share_only_world_readable_volumes_outside_the_system_directories() {
+    let Some(chart) = Chart::find() else { return };
+    let pools = chart.render("-f ../all-features.yaml --show-only templates/pools.yaml");
+    let mounts = pools.lines().filter_map(|line| line.trim().strip_prefix("- \"--mount="));
+    assert_eq!(Vec::from_iter(mounts), ["/datasets\"", "/run/public\""]);
+}
+
+#[test]
+fn only_allow_metadata_opens_the_metadata_server_to_jobs() {
+    let Some(chart) = Chart::find() else { return };
+    for (value, want) in [
+        ("allowMetadata=false", [false, false]),
+        ("preemption=aws", [true, false]),
+        ("allowMetadata=true", [true, true]),
+    ] {
+        let manifests = chart.render(&format!("{WITH_BUCKET} --set pools.agents.{value}"));
+        let found = ["name: metadata-agents", "--allow-metadata"].map(|it| manifests.contains(it));
+        assert_eq!(found, want, "{value}");
     }
 }
 

@@ -254,30 +254,3 @@ impl Drop for MonitoredProcess {
         let _ = self.child.wait();
     }
 }
-
-/// Loads the firewall rules as the agent's systemd unit does. Inside a private network namespace, a
-/// coordinator stands in for the metadata server.
-#[test]
-fn no_job_reaches_a_cloud_s_metadata_server() {
-    let Some(with_podman) = tool("STEADING_PODMAN", "podman") else { return };
-    let place = TestDir::empty();
-    let rules = monitoring().join("../systemd/metadata.nft");
-    let script = r#"
-        ip link set lo up && ip addr add 169.254.169.254/32 dev lo && ip addr add 10.1.1.1/32 dev lo || exit
-        nft -f "$1" && nft -f "$1" || exit
-        "$0" coordinator --data-dir data --listen unix:s --metrics 0.0.0.0:80 & server=$!
-        until (exec 3<>/dev/tcp/127.0.0.1/80) 2>/dev/null; do sleep 0.05; done
-        for user in 0 70001; do for address in 169.254.169.254 10.1.1.1; do
-            setpriv --reuid $user --clear-groups bash -c "exec 3<>/dev/tcp/$address/80" 2>/dev/null
-            echo "$user $address $?"
-        done; done
-        kill $server; wait $server"#;
-    let mut command = Command::new("unshare");
-    command.arg("--net").arg(with_podman).args(["bash", "-c", script]);
-    command.arg(env!("CARGO_BIN_EXE_stead")).arg(rules).current_dir(place.path());
-    let said = String::from_utf8(command.output().unwrap().stdout).unwrap();
-    let reached: Vec<&str> = said.lines().filter(|line| line.starts_with(['0', '7'])).collect();
-    let want =
-        ["0 169.254.169.254 0", "0 10.1.1.1 0", "70001 169.254.169.254 1", "70001 10.1.1.1 0"];
-    assert_eq!(reached, want, "{said}");
-}

@@ -54,6 +54,28 @@ imagePullSecrets:
 {{- toJson $pools }}
 {{- end }}
 
+{{/*
+The paths in a pool's `extraVolumeMounts` that the agent must share with jobs, as a JSON array. Two kinds are left out:
+- Paths in the agent's data directory, and in directories of which each job has its own copy.
+- Volumes with files that not all users may read. Root in a job could read those files.
+*/}}
+{{- define "steading.jobMounts" -}}
+{{- $private := list }}
+{{- range $volume := .extraVolumes }}
+{{- range regexFindAll `"(defaultMode|mode)":[0-9]+` (toJson $volume) -1 }}
+{{- if lt (mod (splitList ":" . | last | atoi) 8) 4 }}{{ $private = append $private $volume.name }}{{ end }}
+{{- end }}
+{{- end }}
+{{- $paths := list }}
+{{- range .extraVolumeMounts }}
+{{- /* /var/run is a symlink to /run, which is empty for jobs. */}}
+{{- $path := regexReplaceAll "^/var/run/" (clean .mountPath) "/run/" }}
+{{- $isReplaced := regexMatch "^/(data|usr|etc|var|opt|bin|sbin|lib|lib64|tmp|dev|proc|sys)(/|$)" $path }}
+{{- if not (or $isReplaced (has .name $private)) }}{{ $paths = append $paths $path }}{{ end }}
+{{- end }}
+{{- toJson $paths }}
+{{- end }}
+
 {{/* The name of the claim that holds the object store. Empty if the store is given as a URL. */}}
 {{- define "steading.objectClaim" -}}
 {{- with .Values.objectStore.volume }}{{ if .size }}objects{{ else }}{{ .existingClaim }}{{ end }}{{ end }}

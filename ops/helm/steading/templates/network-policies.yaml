@@ -80,9 +80,9 @@ spec:
     - {{ toJson . }}
     {{- end }}
 {{- range $name, $pool := include "steading.pools" . | fromJson }}
-{{- if $pool.preemption }}
+{{- if or $pool.preemption $pool.allowMetadata }}
 ---
-# This pool's agents poll the metadata server for preemption notices. Their jobs can then reach it too.
+# Lets this pool's pods reach the metadata server. The agent still blocks it for jobs, unless `allowMetadata` is set.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -96,6 +96,11 @@ spec:
   egress:
     - to: [{ipBlock: {cidr: 169.254.169.254/32}}]
       ports: [{port: 80}]
+    {{- if $pool.allowMetadata }}
+    # Workload Identity on GKE with Dataplane V2, and EKS Pod Identity.
+    - {to: [{ipBlock: {cidr: 169.254.169.254/32}}], ports: [{port: 8080}]}
+    - {to: [{ipBlock: {cidr: 169.254.170.23/32}}], ports: [{port: 80}]}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

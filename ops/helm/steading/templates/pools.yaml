@@ -89,7 +89,7 @@ template:
         env: {{- include "steading.proxyEnv" $ | trim | nindent 10 }}
         {{- end }}
         terminationMessagePolicy: FallbackToLogsOnError
-        # The probe runs a container, and then opens the socket to the users of jobs.
+        # The probe runs a container.
         startupProbe:
           exec: {command: [/usr/local/bin/engine-ready]}
           periodSeconds: 1
@@ -121,7 +121,7 @@ template:
           - --cache-listen=0.0.0.0:7001
           - --metrics=0.0.0.0:9464
           - --log-format=json
-          {{- range $pool.actions }}
+          {{- range $pool.actions | default (list "none") }}
           - {{ include "steading.literal" (print "--actions=" .) }}
           {{- end }}
           {{- if $docker.enabled }}
@@ -132,6 +132,12 @@ template:
           {{- end }}
           {{- with $pool.preemption }}
           - --preemption={{ . }}
+          {{- end }}
+          {{- if $pool.allowMetadata }}
+          - --allow-metadata
+          {{- end }}
+          {{- range include "steading.jobMounts" $pool | fromJsonArray }}
+          - {{ include "steading.literal" (print "--mount=" .) }}
           {{- end }}
           {{- range $pool.extraArgs }}
           - {{ toJson . }}
@@ -169,6 +175,7 @@ template:
         volumeMounts:
           - {name: data, mountPath: /data}
           {{- if $docker.enabled }}
+          # Holds the engine's socket. Jobs do not see this volume, and reach the engine through the agent.
           - {name: run, mountPath: /run}
           {{- end }}
           {{- if $.Values.privateCA }}

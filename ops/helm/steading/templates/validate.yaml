@@ -83,7 +83,7 @@
 {{- fail (printf "pool %s has a label that maps to a container image: set its docker.enabled to true" $name) }}
 {{- end }}
 {{- range $pool.extraArgs }}
-{{- if regexMatch "^--(name|pool|spot|slots|labels|cpu-milli|memory-mib|leave-window-ms|leases-ahead|store-gib|containers|preemption)(=|$)" . }}
+{{- if regexMatch "^--(name|pool|spot|slots|labels|cpu-milli|memory-mib|leave-window-ms|leases-ahead|store-gib|containers|preemption|allow-metadata)(=|$)" . }}
 {{- fail (printf "pool %s: remove %s from extraArgs, because the pool's other values determine that option" $name .) }}
 {{- end }}
 {{- end }}
