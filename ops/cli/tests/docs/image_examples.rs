@@ -73,6 +73,7 @@ fn a_service_is_tested_built_scanned_and_rolled_out_on_kubernetes() {
     let mut cluster = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../simulated-cluster"));
     cluster.args(["sh", "-c", script, env!("CARGO_BIN_EXE_stead"), "run", "--verbose"]);
     cluster.args(["--secret", "GCP_SA_KEY", "--environment", "dev", "--actions", &place.publish()]);
+    cluster.args(["--network", "shared"]);
     cluster.current_dir(place.path()).env("DOCKER_HOST", format!("unix://{}", socket.display()));
     let said = CommandOutput::of(cluster.output().unwrap());
     // The copied example is not a Git repository, so its commit SHA is all zeros.
