@@ -88,7 +88,7 @@ scenario() {
 
   adopt
 
-  kubectl --namespace steading-agents exec "$pod" -- touch /usr/local/released
+  kubectl --namespace steading-agents exec "$pod" -- sh -c 'mkdir /shared && touch /shared/released'
   timeout 2m stead watch --json "$held" | expect "that the running job passes" '.result == "success"'
   wait_for 300 "the old pods to be replaced" only_current_images
   record stead "$state/after" "${runs[@]}"
