@@ -11,6 +11,7 @@ mod caches_and_artifacts;
 mod consensus;
 mod container_jobs;
 mod disk_baseline;
+mod isolation;
 mod job_placement;
 mod local_runs;
 mod metrics_scrape;
@@ -38,7 +39,7 @@ struct Arguments {
     /// The default is all of: proposals, group, placement, latency, trivial, thousand, busy, tree,
     /// failover, restored, whole, artifact, scrape, turns, peers, lookups, steps, framing.
     ///
-    /// These run only when named: bucket, crowd, once, containers.
+    /// These run only when named: bucket, crowd, once, containers, isolation (requires root).
     measures: Vec<String>,
     /// Image for `containers`; it must contain `sh` and be available locally
     #[arg(long, default_value = "busybox")]
@@ -107,6 +108,7 @@ fn main() -> anyhow::Result<()> {
         "bucket",
         "crowd",
         "once",
+        "isolation",
     ];
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
@@ -152,6 +154,9 @@ fn main() -> anyhow::Result<()> {
     if names("containers") {
         container_jobs::measure(&stead, &scratch, &arguments.image)?;
         pair.map_or(Ok(()), |pair| pair.in_containers(&arguments.image))?;
+    }
+    if names("isolation") {
+        isolation::measure(&stead, &scratch)?;
     }
     if wants("thousand") {
         local_runs::thousand_jobs(&stead, &scratch)?;

@@ -71,14 +71,28 @@ async fn time_one_submission(
 ) -> anyhow::Result<Duration> {
     let pipeline = "on: push\njobs:\n  j:\n    runs-on: ubuntu-latest\n    steps:\n      - run: date +%s%N > \"$STARTED\"\n";
     let submitted = SystemTime::now();
+    let env = HashMap::from([("STARTED".to_owned(), started_file.display().to_string())]);
+    run_to_success(client, format!("bench-{index}"), pipeline, env).await?;
+    let nanos: u64 = std::fs::read_to_string(started_file)?.trim().parse()?;
+    let started = UNIX_EPOCH + Duration::from_nanos(nanos);
+    started.duration_since(submitted).context("the step started before it was submitted")
+}
+
+/// Submits a workflow without sources and waits until its run has succeeded.
+pub(crate) async fn run_to_success(
+    client: &mut PipelinesClient<Channel>,
+    request_id: String,
+    pipeline: &str,
+    env: HashMap<String, String>,
+) -> anyhow::Result<()> {
     let run_id = client
         .submit(v1::SubmitRequest {
-            request_id: format!("bench-{index}"),
+            request_id,
             file: ".github/workflows/bench.yml".into(),
-            pipeline: pipeline.into(),
+            pipeline: pipeline.to_owned().into(),
             source_digest: EMPTY_ROOT.into(),
             event_name: "push".into(),
-            env: HashMap::from([("STARTED".to_owned(), started_file.display().to_string())]),
+            env,
             ..Default::default()
         })
         .await?
@@ -90,9 +104,7 @@ async fn time_one_submission(
         conclusion = event.run.map(|run| run.conclusion()).unwrap_or_default();
     }
     anyhow::ensure!(conclusion == v1::Conclusion::Success, "run {run_id} ended as {conclusion:?}");
-    let nanos: u64 = std::fs::read_to_string(started_file)?.trim().parse()?;
-    let started = UNIX_EPOCH + Duration::from_nanos(nanos);
-    started.duration_since(submitted).context("the step started before it was submitted")
+    Ok(())
 }
 
 /// Connects to the coordinator's socket, retrying for up to `START_MAX`.
