@@ -66,9 +66,13 @@ pub struct Config {
     /// If the disk is full, the coordinator deletes this file to free enough space to start and
     /// compact its write-ahead log. 0 disables the file.
     pub ballast_bytes: u64,
-    /// How long a job stays queued when no registered agent could ever run it, in milliseconds.
-    /// After that, the job fails with the failure class `config`. Users can see why the job is
-    /// waiting from the start, without waiting for this timeout.
+    /// How long a job stays queued if no pool and no agent that has ever registered has its labels,
+    /// in milliseconds. After that, the job fails with the failure class `config`. Increase this
+    /// value if your own autoscaler takes longer to start the first agent with new labels.
+    pub unknown_labels_ms: u64,
+    /// How long a job stays queued if no registered agent could run it for another reason, in
+    /// milliseconds. For example, the farm has no agents yet, its agents are too small, or a pool
+    /// has not started a pod. After that, the job fails with the failure class `config`.
     pub unplaceable_ms: u64,
     /// How long an agent can stay disconnected before the farm treats it as gone, in milliseconds.
     /// An agent that reconnects later registers again.
@@ -315,6 +319,7 @@ impl Config {
             disk_low_bytes: None,
             ballast_bytes: 64 << 20,
             agent_away_ms: 3_600_000,
+            unknown_labels_ms: 180_000,
             // One day, the time that GitHub lets a job wait for a self-hosted runner.
             unplaceable_ms: 24 * 3_600_000,
             object_store: None,
@@ -458,6 +463,7 @@ impl Config {
         // A result's last-use time is refreshed only once a day.
         within("results_kept_ms", self.results_kept_ms, 2 * 86_400_000, u64::MAX)?;
         within("agent_away_ms", self.agent_away_ms, 1, u64::MAX)?;
+        within("unknown_labels_ms", self.unknown_labels_ms, 1, u64::MAX)?;
         within("unplaceable_ms", self.unplaceable_ms, 1, u64::MAX)?;
         within("finished_run_grace_ms", self.finished_run_grace_ms, 0, 3_600_000)?;
         let kept = self.finished_runs_kept as u64;

@@ -9,7 +9,7 @@ use steading_model::limits::{LEASE_AGENT_MS, RENEW_PERIOD_MS};
 use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as Say;
 use steading_proto::v1::coordinator_message::Message as Hear;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,6 +19,7 @@ use tonic::Status;
 use super::attempt::attempt;
 use super::leases::key;
 use super::{Agent, AgentIdentity};
+use crate::actions::fetch::serve_workflow_request;
 use crate::config::ContainersSetting;
 use crate::exec::supervisor::boottime_ms;
 
@@ -31,6 +32,9 @@ const PROGRESS_BATCH: usize = OUTBOX_MAX / 4;
 /// Minimum delay between batches of progress reports that are not full. Sending a message takes
 /// longer than running a step that hits the cache.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(15);
+
+/// Maximum number of reusable workflows that are fetched for submitters at once.
+const WORKFLOW_FETCHES_MAX: usize = 8;
 
 /// Timeout for opening a session. A suspended coordinator accepts the request but never responds.
 const OPEN_MAX: Duration = Duration::from_secs(3);
@@ -79,6 +83,8 @@ pub(super) async fn session(
         reported_unready_reason: String::new(),
         reported_capabilities: v1::Capabilities::default(),
         has_stopped_offers: false,
+        workflow_fetches: JoinSet::new(),
+        workflow_permits: Arc::new(Semaphore::new(WORKFLOW_FETCHES_MAX)),
     };
     let with = tokio::select! {
         with = session.run(receiver, progress, attempts, shutdown) => with,
@@ -108,6 +114,9 @@ struct Session<'a> {
     /// The send time of each unanswered acceptance or renewal, by sequence number, in milliseconds
     /// on `CLOCK_BOOTTIME`.
     unanswered: BTreeMap<u64, u64>,
+    /// The tasks that fetch workflows for submitters. They end with the session.
+    workflow_fetches: JoinSet<()>,
+    workflow_permits: Arc<Semaphore>,
 }
 
 impl Session<'_> {
@@ -229,7 +238,12 @@ impl Session<'_> {
     /// Reports any change in the agent's capabilities, or in its reason for not accepting jobs.
     fn report_readiness(&mut self) -> Result<(), Status> {
         let wants_label = self.agent.config.containers != ContainersSetting::None;
-        let capabilities = self.agent.missing.report(wants_label && !self.identity.has_containers);
+        let mut capabilities =
+            self.agent.missing.report(wants_label && !self.identity.has_containers);
+        if self.agent.config.containers == ContainersSetting::PrivateEngineIfAvailable {
+            // The operator did not ask for containers, so their absence is not a problem.
+            capabilities.missing.retain(|it| it.capability() != v1::Capability::Containers);
+        }
         if capabilities != self.reported_capabilities {
             self.reported_capabilities.clone_from(&capabilities);
             self.send(Say::Capabilities(capabilities))?;
@@ -261,8 +275,27 @@ impl Session<'_> {
                 }
             }
             Hear::Empty(empty) => self.agent.set_drain_request(Some(empty)),
+            Hear::WorkflowFetch(request) => self.fetch_workflow(request),
         }
         Ok(())
+    }
+
+    /// Fetches a reusable workflow in the background, and sends the result.
+    fn fetch_workflow(&mut self, request: v1::WorkflowFetch) {
+        while self.workflow_fetches.try_join_next().is_some() {}
+        // The coordinator asks another agent if a request gets no response.
+        if self.workflow_fetches.len() >= OUTBOX_MAX {
+            return;
+        }
+        let (agent, outbox) = (Arc::clone(self.agent), self.outbox.clone());
+        let permits = Arc::clone(&self.workflow_permits);
+        self.workflow_fetches.spawn(async move {
+            let _permit = permits.acquire().await;
+            let response = serve_workflow_request(&agent.config.actions.sources, request).await;
+            let message = Some(Say::FetchedWorkflow(response));
+            // Sending fails only if the session has ended.
+            let _ = outbox.send(v1::AgentMessage { message }).await;
+        });
     }
 
     /// Handles the coordinator's welcome message by reconciling the leases and resending the
@@ -287,6 +320,9 @@ impl Session<'_> {
         // proof that its machine template works.
         self.report_readiness()?;
         self.renew()?;
+        if self.agent.config.actions.can_fetch() {
+            self.send(Say::FetchesWorkflows(v1::FetchesWorkflows {}))?;
+        }
         let all = self.agent.held.all().into_iter().map(|held| held.progress());
         // Leave half of the outbox free for lease messages.
         for progress in all.filter(|it| !it.steps.is_empty()).take(OUTBOX_MAX / 2) {

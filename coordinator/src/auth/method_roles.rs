@@ -41,6 +41,7 @@ const JOINERS: AllowedCallers = AllowedCallers::Roles(&[Role::Coordinator, Role:
 /// The allowed callers for each gRPC method path.
 const TABLE: &[(&str, AllowedCallers)] = &[
     ("/steading.v1.Pipelines/Submit", CLIENTS),
+    ("/steading.v1.Pipelines/FetchWorkflow", CLIENTS),
     ("/steading.v1.Pipelines/GetRun", CLIENTS),
     ("/steading.v1.Pipelines/ListRuns", CLIENTS),
     ("/steading.v1.Pipelines/WatchRun", WATCHERS),

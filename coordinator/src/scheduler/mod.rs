@@ -14,3 +14,4 @@ pub(crate) mod sessions;
 mod short_jobs;
 pub(crate) mod unplaceable_jobs;
 pub(crate) mod wait_reasons;
+pub(crate) mod workflow_relay;

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::scheduler::agent_losses::AgentLosses;
 use crate::scheduler::short_jobs::ShortJobs;
+use crate::scheduler::workflow_relay::WorkflowRelay;
 
 /// Maximum number of notices queued for one session. An agent that falls further behind is
 /// disconnected, and receives its complete state when it reconnects.
@@ -62,6 +63,7 @@ pub(crate) struct Sessions {
     /// Loss history, which outlives individual sessions.
     pub(crate) losses: AgentLosses,
     pub(crate) short_jobs: ShortJobs,
+    pub(crate) workflows: WorkflowRelay,
 }
 
 #[derive(Debug, Default)]

@@ -3,17 +3,21 @@
 //! Such a job stays queued at first, because a matching agent may be about to join. `stead watch`
 //! and `stead explain` show the problem immediately. The timers live in the leader's memory and
 //! restart after a change of leader.
+//!
+//! The timeout is short if nothing suggests that a matching agent will ever join, as for a job with
+//! `runs-on: windows-latest`. It is long if a pool or an earlier agent has the job's labels.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_core::Proposal;
+use steading_core::{Proposal, State};
 use steading_model::JobId;
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_raft::Replica;
 use tokio::time::Instant;
 
+use crate::scheduler::pools::PoolsStatus;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between scans of the queue.
@@ -21,17 +25,29 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// Maximum number of jobs tracked at once. Others are found once these have left the queue.
 const JOBS_MAX: usize = 10_000;
 
-/// Fails jobs that have been unplaceable for longer than `timeout`.
+/// How long a job may be unplaceable.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    /// For a job whose labels no pool and no earlier agent has.
+    pub(crate) unknown_labels: Duration,
+    pub(crate) other: Duration,
+}
+
+/// Fails jobs that have been unplaceable for too long.
 #[derive(Debug)]
 pub(crate) struct UnplaceableTimeout {
     replica: Replica,
-    timeout: Duration,
+    pools: PoolsStatus,
+    timeouts: Timeouts,
     waiting: UnplaceableJobs,
+    /// The jobs in `waiting` whose labels are unknown, with timers of their own.
+    unknown_labels: UnplaceableJobs,
 }
 
 impl UnplaceableTimeout {
-    pub(crate) fn new(replica: Replica, timeout: Duration) -> Self {
-        Self { replica, timeout, waiting: UnplaceableJobs::default() }
+    pub(crate) fn new(replica: Replica, pools: PoolsStatus, timeouts: Timeouts) -> Self {
+        let (waiting, unknown_labels) = Default::default();
+        Self { replica, pools, timeouts, waiting, unknown_labels }
     }
 }
 
@@ -40,14 +56,27 @@ impl Controller for UnplaceableTimeout {
     const SCOPE: Scope = Scope::Leader;
 
     async fn reconcile(&mut self) -> anyhow::Result<Next> {
-        let unplaceable = self.replica.view().unplaceable(JOBS_MAX);
+        let state = self.replica.view();
+        let unplaceable = state.unplaceable(JOBS_MAX);
         for (wait, jobs) in &unplaceable {
             if let Some(job) = jobs.iter().find(|job| !self.waiting.since.contains_key(*job)) {
                 tracing::warn!(%job, jobs = jobs.len(), %wait, "no registered agent can run a job");
             }
         }
-        let jobs = unplaceable.into_iter().flat_map(|(_, jobs)| jobs);
-        let overdue = self.waiting.overdue(Instant::now(), jobs, self.timeout);
+        let (now, pools) = (Instant::now(), self.pools.labels());
+        let groups = || unplaceable.iter().map(|(_, jobs)| jobs);
+        let unknown = groups().filter(|jobs| {
+            // The jobs of a group have the same labels.
+            let job = jobs.first().and_then(|job| state.job(*job));
+            job.is_some_and(|job| are_unknown(&job.definition.labels, &state, pools.as_deref()))
+        });
+        let mut overdue =
+            self.waiting.overdue(now, groups().flatten().copied(), self.timeouts.other);
+        let timeout = self.timeouts.unknown_labels;
+        overdue.extend(self.unknown_labels.overdue(now, unknown.flatten().copied(), timeout));
+        overdue.sort_unstable();
+        overdue.dedup();
+        drop(state);
         for jobs in overdue.chunks(JOBS_PER_PROPOSAL_MAX) {
             let proposal = Proposal::FailUnplaceable { jobs: jobs.to_vec() };
             self.replica
@@ -57,6 +86,17 @@ impl Controller for UnplaceableTimeout {
         }
         Ok(Next::After(PERIOD))
     }
+}
+
+/// Whether no pool and no earlier agent has all of `labels`. `pools` holds each pool's labels, and
+/// is `None` while they are unavailable.
+fn are_unknown(labels: &[String], state: &State, pools: Option<&[Vec<String>]>) -> bool {
+    let Some(pools) = pools else { return false };
+    // The operator of a new farm is probably still setting up its first agent.
+    let is_new_farm = pools.is_empty() && state.agents().next().is_none();
+    !is_new_farm
+        && !state.has_had_agent_with(labels)
+        && !pools.iter().any(|pool| labels.iter().all(|label| pool.contains(label)))
 }
 
 /// Tracks since when each job has been unplaceable.
@@ -85,6 +125,33 @@ impl UnplaceableJobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "testkit")]
+    #[test]
+    fn labels_are_unknown_only_if_no_pool_and_no_earlier_agent_has_them() {
+        let list = |labels: &str| Vec::from_iter(labels.split('+').map(str::to_owned));
+        let mut stage = steading_core::testkit::Stage::default();
+        let pools = [list("linux+arm")];
+        assert!(!are_unknown(&list("gpu"), &stage.state, Some(&[])), "a new farm");
+        assert!(are_unknown(&list("gpu"), &stage.state, Some(&pools)));
+        stage.execute(
+            "0s agent A1 on=linux+night
+             0s agent A2 on=linux+gpu
+             1s retire-agent agent-1
+             1s remove-agent A2",
+        );
+        for (labels, want) in [
+            ("linux+night", false),
+            ("gpu", false),
+            ("linux+arm", false),
+            ("windows", true),
+            ("gpu+arm", true),
+            ("linux+steading.containers", true),
+        ] {
+            assert_eq!(are_unknown(&list(labels), &stage.state, Some(&pools)), want, "{labels}");
+            assert!(!are_unknown(&list(labels), &stage.state, None), "{labels}");
+        }
+    }
 
     #[test]
     fn only_continuously_unplaceable_jobs_time_out() {

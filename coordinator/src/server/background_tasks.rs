@@ -38,7 +38,7 @@ use crate::scheduler::effects::Effects;
 use crate::scheduler::leases::expiry::LeaseExpiry;
 use crate::scheduler::pools::Pools;
 use crate::scheduler::progress::run_watch;
-use crate::scheduler::unplaceable_jobs::UnplaceableTimeout;
+use crate::scheduler::unplaceable_jobs::{Timeouts, UnplaceableTimeout};
 use crate::scheduler::wait_reasons::WaitReasons;
 use crate::storage::blob_packing::BlobPacking;
 use crate::storage::run_deletion::DeletedRunCleanup;
@@ -138,8 +138,13 @@ impl Coordinator {
         self.controller(move |it| {
             AgentRetirement::new(it.replica.clone(), it.sessions.clone(), away)
         });
-        let timeout = Duration::from_millis(self.config.unplaceable_ms);
-        self.controller(move |it| UnplaceableTimeout::new(it.replica.clone(), timeout));
+        let timeouts = Timeouts {
+            unknown_labels: Duration::from_millis(self.config.unknown_labels_ms),
+            other: Duration::from_millis(self.config.unplaceable_ms),
+        };
+        self.controller(move |it| {
+            UnplaceableTimeout::new(it.replica.clone(), it.pools.clone(), timeouts)
+        });
         self.controller(|it| WaitReasons {
             replica: it.replica.clone(),
             sessions: it.sessions.clone(),

@@ -135,6 +135,7 @@ impl Coordinator {
             lines: parts.events.lines.clone(),
             deleter: parts.deleter(),
             waits: WaitExplainer::new(&parts.sessions, &parts.leadership, &parts.pools),
+            sessions: Arc::clone(&parts.sessions),
             mirror,
             prices: Arc::clone(&parts.costs.prices),
             sources_are_local: self.config.sources_are_local,

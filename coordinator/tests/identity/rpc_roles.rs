@@ -27,6 +27,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Events", "client admin", &["ListWorkflows", "SetWebhook", "ListWebhooks"]),
         ("Events", "coordinator", &["Deliver"]),
         ("Visits", "client admin", &["Invite"]),
+        ("Pipelines", "client admin", &["FetchWorkflow"]),
         ("Visits", "coordinator", &["EndVisit"]),
         ("Agents", "agent admin", &["BeginSideEffects"]),
         ("Agents", "agent admin", &["Register", "Session", "CompleteAttempt", "ReleaseLease"]),

@@ -36,6 +36,7 @@ const TABLE: &str = "
     Pipelines/CancelRun              absent  right   ok      -
     Pipelines/DeleteRun              absent  right   right   -
     Pipelines/Submit                 absent  right   ok      -
+    Pipelines/FetchWorkflow          absent  right   bad     -
     Insights/GetTimeline             absent  ok      ok      -
     Insights/ListAnnotations         absent  ok      ok      -
     Insights/ReadArtifact            absent  absent  absent  -
@@ -318,6 +319,7 @@ fn body(path: &str, about: RequestTarget, who: usize) -> Option<Vec<u8>> {
     bodies! {
         "GetRun" => v1::GetRunRequest { run_id },
         "ListRuns" => v1::ListRunsRequest { project },
+        "FetchWorkflow" => v1::FetchWorkflowRequest { project },
         "WatchRun" => v1::WatchRunRequest { run_id },
         "ReadLog" => v1::ReadLogRequest { run_id, job_id },
         "ExplainJob" => v1::ExplainJobRequest { run_id },

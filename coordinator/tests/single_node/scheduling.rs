@@ -255,3 +255,20 @@ async fn disconnected_agent_is_retired_and_can_register_again() {
     Agent::register(&farm, "a").await;
     farm.stop().await;
 }
+
+#[tokio::test]
+async fn job_with_unknown_labels_fails_early_and_names_the_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.unknown_labels_ms = 1;
+    let farm = Farm::start_with(config).await;
+    let _agent = Agent::join(&farm, "a").await;
+    let workflow = "on: push\njobs: {a: {runs-on: windows-latest, steps: [run: 'true']}}";
+    let run_id = farm.submit("r1", workflow).await;
+    let request = v1::WatchRunRequest { run_id, token: 0 };
+    let mut events = farm.pipelines().watch_run(request).await.unwrap().into_inner();
+    soon("the end of the run", async { while events.message().await.unwrap().is_some() {} }).await;
+    let explained = format!("{:?}", explain(&farm, run_id, "a").await);
+    let want = "no agent has label `windows-latest`; change `runs-on`, or start an agent with";
+    assert!(explained.contains(want), "{explained}");
+}

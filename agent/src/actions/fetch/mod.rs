@@ -10,6 +10,7 @@
 //!   the tag last resolved to. An agent in a farm has no such fallback, because nobody reads its
 //!   warnings and the tag may have moved for a good reason.
 
+mod default_sources;
 mod git;
 mod host_tools;
 mod node;
@@ -32,12 +33,14 @@ use tokio::sync::{Mutex, OnceCell};
 
 use crate::exec::workspace::Workspace;
 use crate::util::backoff::BACKOFF;
+pub use default_sources::DefaultSources;
 use git::{GitError, Remote};
 pub(crate) use git::{is_permanent_error, is_permanent_or_auth_error};
 pub(crate) use host_tools::ToolSearchPaths;
 pub use node::find as find_node;
 use pins::Commit;
 pub(crate) use pins::RunPins;
+pub(crate) use reusable_workflow::serve_workflow_request;
 pub use reusable_workflow::{Commits, fetch_workflow};
 pub use sources::ActionSource;
 
@@ -79,7 +82,7 @@ impl ActionSettings {
     pub(crate) fn can_fetch(&self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let has_git = std::env::split_paths(&path).any(|folder| folder.join("git").is_file());
-        !self.sources.is_empty() && has_git
+        self.sources.first().is_some_and(|source| !source.is_none()) && has_git
     }
 }
 
@@ -189,6 +192,7 @@ impl ActionLibrary {
     pub(crate) async fn get(
         &self,
         action: &RemoteAction,
+        defaults: &DefaultSources,
         locked: Option<&BTreeMap<String, String>>,
         blobs: &Blobs,
         pins: &RunPins,
@@ -211,14 +215,16 @@ impl ActionLibrary {
         let action = locked.as_ref().unwrap_or(action);
         let (name, RemoteAction { server, owner, repo, reference, .. }) =
             (action.locked_name(), action);
-        let Some(source) = sources::source_of(&self.settings.sources, action) else {
+        let Some((source, location)) = sources::locate(&self.settings.sources, defaults, action)
+        else {
             let (from, server) = match server.as_str() {
                 "" | GITHUB => (GITHUB, String::new()),
                 server => (server, format!("{server}/")),
             };
             return Err(PrepareError::config(format!(
                 "no action source is configured for `{server}{owner}/{repo}`; start the agent \
-                 with a matching `--actions`, such as `--actions '{server}{owner}/*={from}'`"
+                 with a matching `--actions`, such as `--actions '{server}{owner}/*={from}'`, and \
+                 with `--actions default` to keep the default sources"
             )));
         };
         let refused = |status: tonic::Status| {
@@ -246,7 +252,7 @@ impl ActionLibrary {
                 )),
                 None => error,
             };
-        let place = Remote::new(&source.location_for(action));
+        let place = Remote::new(&location);
         let (id, unconfirmed) = match pinned {
             Some(commit) => (commit.id, None),
             None if action.is_pinned() => (reference.to_lowercase(), None),
@@ -475,10 +481,11 @@ mod tests {
     async fn local_run_waits_only_once_for_an_unresponsive_server() {
         let (dir, commit) = (tempfile::tempdir().unwrap(), "a".repeat(40));
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let source = format!("*=git://{}", server.local_addr().unwrap()).parse().unwrap();
+        let url = format!("git://{}", server.local_addr().unwrap());
+        let source = format!("*={url}").parse().unwrap();
         let library = ActionLibrary::new(ActionSettings::default(), dir.path());
         for (action, waits) in [("me/one@v1", RESOLVE_TIMEOUT), ("me/two@v1", Duration::ZERO)] {
-            let place = Remote::new(&ActionSource::location_for(&source, &action.parse().unwrap()));
+            let place = Remote::new(&format!("{url}/{}", action.trim_end_matches("@v1")));
             library.write_cache_entry(&library.last_commit_path(&place, "v1"), &commit);
             let began = Instant::now();
             let (had, why) = library.resolve_ref(action, (&source, &place), "v1").await.unwrap();

@@ -6,16 +6,33 @@ use std::str::FromStr;
 
 use steading_workflow::action::{GITHUB, RemoteAction};
 
+use super::DefaultSources;
+
 /// Placeholders for the repository's owner and name in a source location.
 const OWNER: &str = "{owner}";
 const REPO: &str = "{repo}";
+
+/// One value of `--actions`: `default`, `none` or `PATTERN=SOURCE`. In a list of sources, the first
+/// that matches an action applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ActionSource(Rule);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Rule {
+    /// Matches the actions that [`DefaultSources`] has a location for.
+    #[default]
+    Default,
+    /// Matches every action, and forbids fetching it.
+    None,
+    Mapping(Mapping),
+}
 
 /// Maps action repositories to the location to fetch them from, written as `PATTERN=SOURCE`. The
 /// pattern is `*`, `OWNER/*` or `OWNER/REPO`. The source is a Git URL or a directory, and may
 /// contain the placeholders `{owner}` and `{repo}`. If it has neither, `/OWNER/REPO` is appended.
 /// An action on a server other than GitHub matches only a pattern that begins with that server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ActionSource {
+struct Mapping {
     server: String,
     /// `None` matches any owner. The same applies to `repo`.
     owner: Option<String>,
@@ -27,7 +44,8 @@ pub struct ActionSource {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionSourceError {
     #[error(
-        "missing `=`: expected PATTERN=SOURCE, such as `*=https://github.com/{{owner}}/{{repo}}`"
+        "missing `=`: expected `default`, `none` or PATTERN=SOURCE, such as \
+         `*=https://github.com/{{owner}}/{{repo}}`"
     )]
     NoPlace,
     #[error("invalid pattern before `=`: expected `*`, `OWNER/*` or `OWNER/REPO`")]
@@ -45,18 +63,39 @@ impl ActionSource {
     /// A source that fetches every action from github.com.
     pub fn github() -> Self {
         let place = format!("{GITHUB}/{OWNER}/{REPO}");
-        Self { server: GITHUB.to_owned(), owner: None, repo: None, place }
+        Self(Rule::Mapping(Mapping { server: GITHUB.to_owned(), owner: None, repo: None, place }))
+    }
+
+    /// Returns the configured URL or directory, with any placeholders.
+    pub(crate) fn location(&self) -> Option<&str> {
+        let Rule::Mapping(Mapping { place, .. }) = &self.0 else { return None };
+        Some(place)
     }
 
     /// Returns the source's directory if it is a local path that does not exist.
     pub fn missing_directory(&self) -> Option<&str> {
-        let fixed = self
-            .place
+        let Rule::Mapping(Mapping { place, .. }) = &self.0 else { return None };
+        let fixed = place
             .split_once('{')
-            .map_or(&*self.place, |(before, _)| before.trim_end_matches(|it| it != '/'));
+            .map_or(&**place, |(before, _)| before.trim_end_matches(|it| it != '/'));
         (fixed.starts_with('/') && !Path::new(fixed).exists()).then_some(fixed)
     }
 
+    /// Whether this source replaces the default source of `action`.
+    pub fn overrides(&self, action: &RemoteAction) -> bool {
+        match &self.0 {
+            Rule::Default => false,
+            Rule::None => true,
+            Rule::Mapping(mapping) => mapping.matches(action),
+        }
+    }
+
+    pub(super) fn is_none(&self) -> bool {
+        self.0 == Rule::None
+    }
+}
+
+impl Mapping {
     fn matches(&self, action: &RemoteAction) -> bool {
         let is = |want: &Option<String>, name: &str| {
             want.as_ref().is_none_or(|want| want.eq_ignore_ascii_case(name))
@@ -65,7 +104,7 @@ impl ActionSource {
         self.server == server && is(&self.owner, &action.owner) && is(&self.repo, &action.repo)
     }
 
-    pub(super) fn location_for(&self, action: &RemoteAction) -> String {
+    fn location_for(&self, action: &RemoteAction) -> String {
         let RemoteAction { owner, repo, .. } = action;
         if self.place.contains(OWNER) || self.place.contains(REPO) {
             return self.place.replace(OWNER, owner).replace(REPO, repo);
@@ -74,20 +113,35 @@ impl ActionSource {
     }
 }
 
-/// Returns the first source whose pattern matches the action's repository.
-pub(super) fn source_of<'a>(
+/// Returns the first source that matches the action, and the URL or directory of its repository.
+pub(super) fn locate<'a>(
     sources: &'a [ActionSource],
+    defaults: &DefaultSources,
     action: &RemoteAction,
-) -> Option<&'a ActionSource> {
-    sources.iter().find(|source| source.matches(action))
-}
-
-/// Returns the URL or directory of the action's repository.
-pub(super) fn location_of(sources: &[ActionSource], action: &RemoteAction) -> Option<String> {
-    source_of(sources, action).map(|source| source.location_for(action))
+) -> Option<(&'a ActionSource, String)> {
+    sources.iter().take_while(|source| !source.is_none()).find_map(|source| {
+        let location = match &source.0 {
+            Rule::Default => defaults.location_of(action),
+            Rule::None => None,
+            Rule::Mapping(mapping) => mapping.matches(action).then(|| mapping.location_for(action)),
+        };
+        Some((source, location?))
+    })
 }
 
 impl FromStr for ActionSource {
+    type Err = ParseActionSourceError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Ok(Self(match text {
+            "default" => Rule::Default,
+            "none" => Rule::None,
+            mapping => Rule::Mapping(mapping.parse()?),
+        }))
+    }
+}
+
+impl FromStr for Mapping {
     type Err = ParseActionSourceError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -136,6 +190,27 @@ impl FromStr for ActionSource {
 mod tests {
     use super::*;
 
+    fn location_of(sources: &[ActionSource], action: &str) -> Option<String> {
+        let defaults = DefaultSources::of_project(&["https://forge.example/acme".to_owned()]);
+        locate(sources, &defaults, &action.parse().unwrap()).map(|(_, location)| location)
+    }
+
+    #[test]
+    fn default_sources_apply_only_where_they_are_listed() {
+        for (sources, action, want) in [
+            ("default", "acme/a@v1", Some("https://forge.example/acme/a")),
+            ("me/*=/srv", "acme/a@v1", None),
+            ("me/*=/srv default", "me/a@v1", Some("/srv/me/a")),
+            ("me/*=/srv default", "you/a@v1", Some("https://github.com/you/a")),
+            ("default https://b.example/*=/srv", "https://b.example/me/a@v1", Some("/srv/me/a")),
+            ("me/*=/srv none default", "me/a@v1", Some("/srv/me/a")),
+            ("me/*=/srv none default", "you/a@v1", None),
+        ] {
+            let parsed = Vec::from_iter(sources.split(' ').map(|it| it.parse().unwrap()));
+            assert_eq!(location_of(&parsed, action).as_deref(), want, "{action} in {sources}");
+        }
+    }
+
     #[test]
     fn the_first_pattern_that_matches_decides() {
         let sources = [
@@ -145,11 +220,11 @@ mod tests {
             "https://Forge.example:3000/me/*=/srv/forge",
         ]
         .map(|source| source.parse::<ActionSource>().unwrap());
-        let place = |action: &str| location_of(&sources, &action.parse().unwrap());
+        let place = |action: &str| location_of(&sources, action);
         assert_eq!(place("Actions/setup-node@v4").unwrap(), "/srv/mirror/Actions/setup-node");
         assert_eq!(place("me/tool/sub@v1").unwrap(), "git@forge.example:me-tool.git");
         assert_eq!(place("me/other@v1").unwrap(), "https://github.com/me/other");
-        assert_eq!(location_of(&sources[..1], &"me/other@v1".parse().unwrap()), None);
+        assert_eq!(location_of(&sources[..1], "me/other@v1"), None);
         assert_eq!(place("https://github.com/actions/x@v1").unwrap(), "/srv/mirror/actions/x");
         assert_eq!(place("https://forge.example:3000/me/x@v1").unwrap(), "/srv/forge/me/x");
         assert_eq!(place("https://forge.example:3000/you/x@v1"), None);

@@ -30,6 +30,7 @@ use steading_workflow::job::import_spec::{
 use super::Agent;
 use super::leases::HeldLease;
 use super::offered_job::Job;
+use crate::actions::fetch::DefaultSources;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;
@@ -130,8 +131,9 @@ impl SourceFetch<'_> {
 
         let (root, sources) =
             (self.workspace.open().map_err(retryable)?, self.agent.config.actions.sources.clone());
-        let found = blocking(move || workflows::read(&root, &sources)).await.map_err(retryable)?;
-        let found = found.map_err(|why| FetchError(FailureClass::User, why))?;
+        let defaults = DefaultSources::of_job(&self.job.spec);
+        let found = blocking(move || workflows::read(&root, &sources, &defaults)).await;
+        let found = found.map_err(retryable)?.map_err(|why| FetchError(FailureClass::User, why))?;
         let mut imported = Imported {
             message: truncate_utf8(message, MESSAGE_BYTES_MAX).to_owned(),
             author: truncate_utf8(author, steading_model::limits::NAME_BYTES_MAX).to_owned(),

@@ -12,7 +12,7 @@ use steading_workflow::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
 use steading_workflow::{gather_called_workflows, parse_with};
 use tokio::runtime::Handle;
 
-use crate::actions::fetch::{ActionSource, Commits, fetch_workflow};
+use crate::actions::fetch::{ActionSource, Commits, DefaultSources, fetch_workflow};
 use crate::checkout_depth::required_history;
 
 /// Limits on the total size in bytes and on the number of files read.
@@ -34,7 +34,11 @@ pub(super) struct Workflows {
 /// # Errors
 ///
 /// The workflows exceed the limits on number or size.
-pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, String> {
+pub(super) fn read(
+    root: &Dir,
+    sources: &[ActionSource],
+    defaults: &DefaultSources,
+) -> Result<Workflows, String> {
     let paths = WORKFLOW_DIRECTORIES
         .iter()
         .map(|folder| listed(root, folder))
@@ -52,7 +56,9 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
             return Ok(known.clone().ok());
         }
         let text = match name.contains('@') && !all.paths.iter().any(|path| path == name) {
-            true => Some(Handle::current().block_on(fetch_workflow(sources, name, &commits))),
+            true => {
+                Some(Handle::current().block_on(fetch_workflow(sources, defaults, name, &commits)))
+            }
             false => text(root, name),
         };
         bytes += text.iter().flatten().map(String::len).sum::<usize>();

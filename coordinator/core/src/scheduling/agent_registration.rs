@@ -109,14 +109,20 @@ impl State {
         }
     }
 
-    /// If the agents table is full, removes the idle agent that retired longest ago.
+    /// If the agents table is full, removes the idle agent that retired longest ago. Prefers agents
+    /// whose labels another agent also has, so that a busy pool does not erase other labels.
     fn evict_agent_if_full(&mut self) -> Result<(), Rejection> {
         if self.agents.len() < AGENTS_MAX {
             return Ok(());
         }
         let idle = |agent: &&Agent| agent.retired && self.leases_of(agent.id).next().is_none();
-        let oldest = self.agents().filter(idle).min_by_key(|agent| (agent.version, agent.id));
-        match oldest.map(|agent| agent.id) {
+        let oldest = {
+            let is_last = self.is_last_with_its_labels();
+            let is_kept = |agent: &Agent| self.is_at(LEVEL_0_3) && is_last(agent);
+            let idle = self.agents().filter(idle);
+            idle.min_by_key(|agent| (is_kept(agent), agent.version, agent.id)).map(|agent| agent.id)
+        };
+        match oldest {
             Some(id) => {
                 self.set_agent(id, None);
                 Ok(())

@@ -7,5 +7,6 @@ mod agent_draining;
 mod agent_registration;
 pub(crate) mod cache_claims;
 mod leases;
+mod offered_labels;
 mod quarantine;
 pub(crate) mod wait_explainer;

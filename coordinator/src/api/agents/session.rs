@@ -27,6 +27,7 @@ use crate::api::{ResponseStream, convert, stream};
 use crate::auth::Caller;
 use crate::scheduler::offers::OfferOutcome;
 use crate::scheduler::sessions::{Notice, Session};
+use crate::scheduler::workflow_relay::WorkflowRequests;
 use crate::util::leadership::Term;
 
 /// Maximum number of messages buffered for a slow agent.
@@ -128,8 +129,16 @@ async fn run(
     let session = service.sessions.open(agent, incarnation);
     let known = hello.running.iter().map(convert::lease_of).collect();
     let (waiting, making) = (Vec::new(), FuturesUnordered::new());
-    let mut connected =
-        ActiveSession { service, sender, session, agent, waiting, known, pending_offers: making };
+    let mut connected = ActiveSession {
+        service,
+        sender,
+        session,
+        agent,
+        waiting,
+        known,
+        pending_offers: making,
+        workflows: WorkflowRequests::default(),
+    };
     if let Err(end) = connected.welcome(incarnation, &hello.name).await {
         return end;
     }
@@ -152,6 +161,7 @@ struct ActiveSession<'a> {
     /// Offers whose preparation is delayed by the disk or the object store, at most one per lease.
     /// They run in the background so that they cannot delay renewals.
     pending_offers: FuturesUnordered<PendingOffer>,
+    workflows: WorkflowRequests,
 }
 
 impl ActiveSession<'_> {
@@ -223,6 +233,9 @@ impl ActiveSession<'_> {
                 Some((lease, offered)) = self.pending_offers.next(), if !self.pending_offers.is_empty() => {
                     self.send_offer(lease, offered).await
                 }
+                Some(request) = self.workflows.next() => {
+                    self.send(ToAgent::WorkflowFetch(request)).await
+                }
                 message = inbound.next() => match message {
                     Some(Ok(message)) => self.handle_message(message).await,
                     Some(Err(_)) | None => Err(End::Disconnected),
@@ -276,6 +289,14 @@ impl ActiveSession<'_> {
             }
             Some(FromAgent::Capabilities(capabilities)) => {
                 self.session.set_missing_capabilities(capabilities.missing);
+                Ok(())
+            }
+            Some(FromAgent::FetchesWorkflows(_)) => {
+                self.service.sessions.workflows.connect(self.agent, &mut self.workflows);
+                Ok(())
+            }
+            Some(FromAgent::FetchedWorkflow(response)) => {
+                self.workflows.respond(response);
                 Ok(())
             }
             Some(FromAgent::Hello(_)) => Err(End::Error(Status::invalid_argument(

@@ -1,6 +1,7 @@
 //! The `Pipelines` gRPC service, with which clients submit, watch, cancel, retry and delete runs,
 //! and read their logs.
 
+mod fetch_workflow;
 mod read_log;
 mod submit;
 mod watch_run;
@@ -33,6 +34,7 @@ use crate::runs::retry::{self, keys_that_failed, keys_to_plan_again, of_unknown_
 use crate::scheduler::progress::Progress;
 use crate::scheduler::progress::mirror::ProgressMirror;
 use crate::scheduler::progress::run_watch::RunWatch;
+use crate::scheduler::sessions::Sessions;
 use crate::storage::run_deletion::Deleter;
 use crate::util::blocking::blocking;
 use crate::util::disk_monitor::Disk;
@@ -60,6 +62,7 @@ pub(crate) struct PipelinesService {
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) waits: WaitExplainer,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) mirror: ProgressMirror,
     pub(crate) sources_are_local: bool,
     pub(crate) disk: Disk,
@@ -81,6 +84,14 @@ impl Pipelines for PipelinesService {
         let answer = self.admit(&caller, request.into_inner()).await?;
         tracing::Span::current().record("run", answer.run_id);
         Ok(Response::new(answer))
+    }
+
+    async fn fetch_workflow(
+        &self,
+        request: Request<v1::FetchWorkflowRequest>,
+    ) -> RpcResult<v1::FetchWorkflowResponse> {
+        let caller = auth::caller(&request)?;
+        self.relay_workflow_fetch(&caller, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_run(&self, request: Request<v1::GetRunRequest>) -> RpcResult<v1::Run> {

@@ -249,7 +249,7 @@ impl Events {
             match labels.as_str() {
                 ACTIONS_LABEL => lacks(
                     "a workflow uses third-party actions, but no agent can fetch them",
-                    "start an agent with `--actions`, such as `--actions '*=https://github.com'`",
+                    "start an agent of this version that has Git, without `--actions none`",
                 ),
                 _ => lacks(
                     &format!("no agent matches `runs-on: {labels}`"),

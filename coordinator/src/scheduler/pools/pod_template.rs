@@ -221,7 +221,7 @@ fn agent_labels(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<
         None => cfg!(target_arch = "aarch64"),
     };
     let has = |label: &&str| match *label {
-        ACTIONS_LABEL => argument(args, "--actions").is_some(),
+        ACTIONS_LABEL => argument(args, "--actions") != Some("none"),
         CONTAINERS_LABEL => containers != "off",
         _ => true,
     };
@@ -293,7 +293,9 @@ mod tests {
                 .into_iter()
                 .all(has)
         );
-        assert!(!has(ACTIONS_LABEL));
+        assert!(has(ACTIONS_LABEL));
+        let without = agent_labels("", &["--actions=none".to_owned()], &json!({})).unwrap();
+        assert!(!without.iter().any(|it| it == ACTIONS_LABEL));
     }
 
     #[test]

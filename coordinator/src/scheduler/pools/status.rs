@@ -53,6 +53,16 @@ impl PoolsStatus {
         pools.as_ref().map(|pools| Activity::new(pools, usable)).unwrap_or_default()
     }
 
+    /// The labels of each pool's agents. `None` if a pool's labels are unknown, because the
+    /// templates have not been listed or one of them is invalid.
+    pub(crate) fn labels(&self) -> Option<Vec<Vec<String>>> {
+        let Inner { pools, usable, .. } = &*self.0.lock();
+        let is_known = pools.as_ref().is_none_or(|status| {
+            status.problem.is_empty() && !usable.is_empty() && status.pools.len() == usable.len()
+        });
+        is_known.then(|| usable.iter().map(|pool| pool.labels.clone()).collect())
+    }
+
     /// Whether a pool that has queued jobs could also run `job`.
     pub(crate) fn is_scaling_up_for(&self, job: &steading_core::Job) -> bool {
         let Inner { pools, usable, .. } = &*self.0.lock();

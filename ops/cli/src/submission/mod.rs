@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use steading_agent::{ActionSource, Commits, fetch_workflow};
+use steading_agent::{ActionSource, Commits, DefaultSources, fetch_workflow};
 use steading_base::blocking;
 use steading_cas::Store;
 use steading_cas::source::{self, Files, History, Source, SourceError};
@@ -73,6 +73,16 @@ pub fn prepare(
     event: &Event,
     sources: &[ActionSource],
 ) -> Result<PreparedSubmission, Failure> {
+    let commits = Commits::default();
+    prepare_with(args, event, &|name| Some(fetch(sources, name, &commits)))
+}
+
+/// Like [`prepare`], but gets reusable workflows of other repositories from `fetch`.
+pub(crate) fn prepare_with(
+    args: &args::Submission,
+    event: &Event,
+    fetch: &workflow_files::Fetch<'_>,
+) -> Result<PreparedSubmission, Failure> {
     // Parse the secrets first. With `--secret NAME VALUE`, a later error would print the value as
     // the name of a missing workflow file.
     let secrets = key_value::secrets(&args.secrets, |name| std::env::var_os(name))?;
@@ -89,10 +99,8 @@ pub fn prepare(
     let known = std::thread::spawn(move || GitInfo::read(&source, &commit, &named));
     let pipeline = workflow_files::read(&found.file)?;
     let overlay = workflow_files::overlay(&found.source)?;
-    let commits = Commits::default();
-    let fetch = |name: &str| Some(fetch(sources, name, &commits));
     let parse = |calling: &[u8]| {
-        let called = workflow_files::called(&found, calling, &fetch)?;
+        let called = workflow_files::called(&found, calling, fetch)?;
         Ok::<_, Failure>((parse_with(&found.name, &pipeline, overlay.as_deref(), &called), called))
     };
     // First parse without collecting reusable workflows. Most workflows call none, and are then
@@ -185,7 +193,7 @@ fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<Stri
     let fetch = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
-        runtime.block_on(fetch_workflow(sources, name, commits))
+        runtime.block_on(fetch_workflow(sources, &DefaultSources::default(), name, commits))
     };
     let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
     fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -235,6 +235,10 @@ pub struct JobSpec {
     /// Set for an import job, which has no steps and only fetches a commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<ImportSpec>,
+    /// The owners of the project's connected repositories, each as `FORGE_URL/OWNER`. This is not
+    /// stored: the agent takes it from the job's offer.
+    #[serde(skip)]
+    pub forge_owner_urls: Vec<String>,
 }
 
 impl JobSpec {

@@ -49,6 +49,17 @@ impl State {
         self.repositories().filter(move |(_, it)| it.definition.project.id == project)
     }
 
+    /// The owners of a project's connected repositories, each as `FORGE_URL/OWNER`.
+    pub fn forge_owner_urls(&self, project: ProjectId) -> Vec<String> {
+        let urls = self.repositories_of(project).filter_map(|(name, repository)| {
+            let forge = self.account(&repository.definition.forge)?;
+            Some(format!("{}/{}", forge.url, name.rsplit('/').nth(1)?))
+        });
+        let mut urls = Vec::from_iter(urls);
+        urls.dedup();
+        urls
+    }
+
     pub fn repository(&self, name: &str) -> Option<&Repository> {
         self.repositories.get(&name.to_owned()).map(Arc::as_ref)
     }

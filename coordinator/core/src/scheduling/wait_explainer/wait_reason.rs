@@ -146,7 +146,24 @@ impl Wait {
             }
             other => other,
         };
-        stored.why_unplaceable(messages).unwrap_or_default()
+        let reason = stored.why_unplaceable(messages).unwrap_or_default();
+        match messages == StoredMessages::Current && self.is_about_runs_on() {
+            true => messages.with_label_remedy(&reason),
+            false => reason,
+        }
+    }
+
+    /// Whether the reason is a label that the workflow's author wrote.
+    fn is_about_runs_on(&self) -> bool {
+        match self {
+            Self::NoLabel { label, known } => {
+                let lacks_untrusted_agents =
+                    label.starts_with(UNTRUSTED_LABEL_PREFIX) && known.is_empty();
+                !lacks_untrusted_agents && !plain_label(label).starts_with(CAPABILITY_PREFIX)
+            }
+            Self::NoLabels { .. } => true,
+            _ => false,
+        }
     }
 
     /// Why no known agent could run the job. `None` unless [`Self::is_unplaceable`].

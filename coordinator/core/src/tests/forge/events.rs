@@ -286,6 +286,13 @@ fn sign_in_link_works_once_and_a_restore_ends_sessions() {
     assert!(stage.state.web_session("s", NOW).is_none());
 }
 
+#[test]
+fn forge_owners_are_those_of_the_projects_own_repositories() {
+    let state = stage().state;
+    assert_eq!(state.forge_owner_urls(WEB), ["https://forge/o"]);
+    assert!(state.forge_owner_urls(ProjectId::from_counter(2)).is_empty());
+}
+
 /// A farm with one run, whose project has the repository `o/web` with `main` at commit `a`.
 fn stage() -> Stage {
     let mut stage = Stage::default();

@@ -50,6 +50,20 @@ fn full_table_evicts_the_agent_that_retired_first() {
 }
 
 #[test]
+fn full_table_keeps_the_last_agent_with_its_labels() {
+    check(
+        "0s  agent A1 on=gpu
+         0s  agent A2 on=linux
+         0s  agent A3 on=linux
+         0s  agent A4 on=linux
+         1s  retire-agent agent-1
+         2s  retire-agent agent-2
+         3s  agent A5 on=linux      -> agent-5 incarnation-1
+         4s  agent A1 on=gpu        -> agent-1 incarnation-2",
+    );
+}
+
+#[test]
 fn late_duplicate_registration_ends_no_leases() {
     check(
         "0s   agent A1 slots=1 start=7   -> agent-1 incarnation-1

@@ -18,7 +18,7 @@ fn unplaceable_job_reports_what_is_missing_and_times_out() {
          9s  give-up job-1 job-2 job-3 job-5 job-9
          9s  show job-1           -> queued
          9s  show job-2           -> failure config
-         9s  show why job-2       -> timed out waiting for an agent: no single agent has all of the labels linux, mac
+         9s  show why job-2       -> timed out waiting for an agent: no single agent has all of the labels linux, mac; change `runs-on`, or start an agent with matching `--labels`
          9s  show job-5           -> queued
          9s  show wait job-2      -> it does not wait",
     );
@@ -84,12 +84,13 @@ fn missing_internal_label_is_reported_with_its_remedy() {
     for (label, want) in [
         (
             "steading.actions",
-            "the job uses third-party or local actions, and no agent was started with \
-             `--actions` (for example, `--actions '*=https://github.com'`)",
+            "the job uses third-party or local actions, and no agent can fetch them: start an \
+             agent of this version that has Git, without `--actions none`",
         ),
         (
             "steading.containers",
-            "the job uses containers, and no agent was started with `--containers`",
+            "the job uses containers, and no agent offers them: run `stead doctor` on an agent's \
+             machine to see why",
         ),
         (
             "steading.new",

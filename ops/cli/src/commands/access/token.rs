@@ -103,13 +103,8 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         args.ttl
     );
     match args.role {
-        TokenRole::Agent => {
-            eprintln!(
-                "to run jobs that use third-party actions, add: --actions '*=https://github.com'"
-            )
-        }
         TokenRole::Coordinator => eprintln_wrapped!("{}", args::SAME_OPTIONS_NOTE),
-        TokenRole::Client | TokenRole::Admin => (),
+        TokenRole::Agent | TokenRole::Client | TokenRole::Admin => (),
     }
     if let Some(project) = &args.for_cache {
         let name = args.name.as_deref().unwrap_or("NAME");

@@ -9,7 +9,7 @@ use crate::ui::output::eprintln_wrapped;
 use crate::ui::text::clean;
 
 const NO_AGENT_HINT: &str = "  hint: the job waits for a matching agent to join, and fails if none \
-    joins in time (one day by default)";
+    joins in time (by default, three minutes for labels that the farm has never had, otherwise a day)";
 const PARTIAL_RUN_HINT: &str =
     "  to run only the other jobs, submit with `--job ID` or `--matrix KEY=VALUE`";
 const TOOL_SCAN_NOTE: &str =

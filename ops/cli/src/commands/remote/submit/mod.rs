@@ -1,6 +1,7 @@
 //! `stead submit`: submits a workflow to a farm. Other CI systems call this command with `--wait`.
 
 mod fork_detection;
+mod remote_workflows;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use steading_agent::ActionSource;
+use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, BlobsError, Store, StoreError, StoreOptions};
 use steading_proto::v1;
@@ -33,6 +34,7 @@ use crate::ui::exit::{Failure, Outcome};
 use crate::ui::output;
 use crate::ui::output::eprintln_wrapped;
 use crate::ui::text::clean;
+use remote_workflows::RemoteWorkflows;
 
 /// After an interrupt, how long to wait for the response to a pending submission, so that the new
 /// run can be cancelled.
@@ -70,7 +72,7 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Outcome, Failure> {
         payload: args.event_payload.clone(),
         is_simulated: false,
     };
-    let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
+    let mut prepared = prepare(&args, event, &farm.coordinators).await?;
     prepared.use_ci_actor();
     let mut signals = Signals::catch()?;
     let coordinators = &farm.coordinators;
@@ -159,6 +161,22 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Outcome, Failure> {
     let dir = args.artifacts.as_deref();
     download_and_print_summary((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
     Ok(over.outcome())
+}
+
+/// Reads the workflow, and fetches the reusable workflows that it calls.
+async fn prepare(
+    args: &args::Submit,
+    event: Event,
+    coordinators: &Coordinators,
+) -> Result<PreparedSubmission, Failure> {
+    let options = args.submission.clone();
+    let remote =
+        RemoteWorkflows::new(coordinators.clone(), options.project.clone(), args.sources.clone());
+    let prepared = blocking(move || {
+        submission::prepare_with(&options, &event, &|name| Some(remote.fetch(name)))
+            .map_err(|failure| remote.farm_failure().unwrap_or(failure))
+    });
+    prepared.await.map_err(anyhow::Error::from)?
 }
 
 /// Awaits `work`, and prints `what` if the work is slow. Prints nothing if the client has never

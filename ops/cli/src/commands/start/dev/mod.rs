@@ -79,8 +79,7 @@ pub struct Dev {
     /// coordinator only)
     #[arg(long, value_name = "ADDRESS")]
     pub http: Option<std::net::SocketAddr>,
-    /// Extra `stead agent` options for every agent, given after `--`, such as --actions
-    /// '*=https://github.com'
+    /// Extra `stead agent` options for every agent, given after `--`, such as --labels gpu
     #[arg(last = true, value_name = "OPTIONS")]
     pub of_agents: Vec<String>,
 }
@@ -355,12 +354,6 @@ impl TrialFarm {
             count(u64::from(self.args.agents), "agent"),
             self.dir.display()
         ))?;
-        if !self.args.of_agents.iter().any(|it| it.starts_with("--actions")) {
-            output::prose(
-                "to run jobs that use third-party actions, restart with `-- --actions \
-                 '*=https://github.com'`",
-            )?;
-        }
         let name = context::CONTEXT_VAR;
         output::line(format_args!(
             "to use this farm in this shell, run `export {name}={context}`"
