@@ -27,9 +27,10 @@ use steading_cas::cache_proxy::{
 use steading_cas::client::actions::Actions;
 use steading_cas::{Blobs, Dir};
 use steading_workflow::CacheMode;
-use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
+
+use crate::network::listen_for_jobs;
 
 /// A step that contains one of these strings starts the cache proxy.
 const TRIGGER_WORDS: [&str; 3] = ["ccache", "STEADING_CACHE_", "stead door"];
@@ -131,7 +132,7 @@ impl JobCacheProxy {
         prepare: impl FnOnce(SocketAddr, String) -> F,
     ) -> io::Result<&RunningProxy> {
         let open = async {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+            let listener = listen_for_jobs().await?;
             let (address, token) = (listener.local_addr()?, hex::encode(random_bytes::<20>()?));
             let (reads, writes) =
                 (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
@@ -201,9 +202,9 @@ impl RunningProxy {
 
 /// Gives the job its own sccache server.
 ///
-/// Otherwise all jobs on a machine would connect to the first job's server, which would compile the
-/// first job's files for every job. Jobs without a cache proxy need this too, because they may run
-/// sccache from a Makefile, where the agent cannot detect it.
+/// Otherwise all jobs that share the host's network would connect to the first job's server, which
+/// would compile the first job's files for every job. Jobs without a cache proxy need this too,
+/// because they may run sccache from a Makefile, where the agent cannot detect it.
 pub(crate) fn isolate_sccache_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
     // The port is a fallback for overlong socket paths and for sccache versions without socket
     // support.

@@ -17,6 +17,7 @@ use crate::actions::fetch::PrepareError;
 use crate::containers::Container;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
+use crate::network::JobNetwork;
 use crate::process::{Command, Exit, OutputSink, SupervisorError};
 
 /// A place where the processes of steps run.
@@ -38,8 +39,8 @@ pub(crate) trait Executor: Send + Sync {
     /// Whether `bash` is the default shell.
     fn has_bash(&self) -> bool;
 
-    /// Whether processes have their own root file system and network. They then share only the
-    /// job's directories with the agent, and cannot use the machine's tools.
+    /// Whether processes run in a container. They then share only the job's directories with the
+    /// agent, and cannot use the machine's tools.
     fn is_isolated(&self) -> bool;
 
     /// Makes `port` of the machine's loopback interface reachable at the same address.
@@ -69,6 +70,7 @@ pub struct MachineExecutor<'a> {
     /// The UID and GID of steps, or `None` for the agent's user.
     pub user: Option<(u32, u32)>,
     pub has_bash: bool,
+    pub network: JobNetwork,
 }
 
 impl Executor for MachineExecutor<'_> {
@@ -98,8 +100,8 @@ impl Executor for MachineExecutor<'_> {
         false
     }
 
-    fn expose_port<'a>(&'a mut self, _: u16, _: &'a Workspace) -> BoxFuture<'a, io::Result<()>> {
-        ready(Ok(())).boxed()
+    fn expose_port<'a>(&'a mut self, port: u16, _: &'a Workspace) -> BoxFuture<'a, io::Result<()>> {
+        self.network.forward_host_port(port).boxed()
     }
 
     fn expose_binary<'a>(

@@ -153,6 +153,7 @@ impl<'a> Background<'a> {
         let MachineExecutor { user, has_bash, .. } = host.machine;
         let (agents, cache) = (host.agents.clone(), host.cache.clone());
         let (environment, runner) = (host.machine.environment.clone(), host.runner.clone());
+        let network = host.machine.network.clone();
         let ends = CancellationToken::new();
         let workspace = job.state.workspace.for_concurrent_step(index);
         let (turns, signals) = (Arc::clone(&self.permits), job.signals.clone());
@@ -169,6 +170,7 @@ impl<'a> Background<'a> {
                     environment,
                     user,
                     has_bash,
+                    network,
                 },
                 containers: &mut containers,
                 blobs,

@@ -73,7 +73,7 @@ struct Hooks<'a> {
     hired: RunnerAttempt<'a>,
     job: &'a Job,
     workspace: &'a Workspace,
-    network: JobNetwork,
+    network: &'a JobNetwork,
     cache_proxy_token: Option<&'a str>,
     /// Set by the first job-started request. Later ones are rejected, because the job itself could
     /// forge them.
@@ -105,7 +105,7 @@ pub(super) async fn run(
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
     // The job's steps are unknown, so start the cache proxy now and give steps only its address.
     // Errors are ignored, because the job also works without the proxy.
-    let (cache_proxy, network) = (place.cache_proxy, place.network.clone());
+    let (cache_proxy, network) = (place.cache_proxy, place.network);
     let expose = |address: SocketAddr, _| network.forward_host_port(address.port());
     let door = async { cache_proxy?.open(expose).await.ok() }.await;
     variables.extend(door.iter().flat_map(|door| door.variables()));

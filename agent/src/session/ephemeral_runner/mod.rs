@@ -27,7 +27,8 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::Agent;
-use super::host::orphans::{STEADING_TRACKING_VARIABLE, TRACKING_VARIABLE};
+use super::host::orphans::STEADING_TRACKING_VARIABLE;
+use crate::process::TRACKING_VARIABLE;
 use super::leases::HeldLease;
 use super::offered_job::Job;
 use crate::cache_proxy::JobCacheProxy;
@@ -67,7 +68,7 @@ pub(super) struct RunnerEnvironment<'a> {
     /// The base environment variables of the runner, and therefore of every step.
     pub(super) environment: std::collections::BTreeMap<String, String>,
     pub(super) cache_proxy: Option<&'a JobCacheProxy>,
-    pub(super) network: JobNetwork,
+    pub(super) network: &'a JobNetwork,
 }
 
 /// Runs the forge's official runner for one forge job. The runner appears as the only step of the

@@ -51,6 +51,7 @@ pub(super) async fn run(
             format!("{} {:?} {:?}", checkout.url.clone(), checkout.remote_ref, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
+    work.host.machine.network.forward_urls([&checkout.url]).await;
     let env = environment(&work, checkout, &work.host.machine.environment)?;
     let container = Some(work.host.executor()).filter(|it| it.is_isolated());
     let within = container.map(|it| environment(&work, checkout, it.environment())).transpose()?;

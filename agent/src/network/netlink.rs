@@ -1,0 +1,121 @@
+//! Sends netlink requests and collects the replies.
+//!
+//! `netlink-bindings` encodes the messages. Its companion socket crate cannot use a socket that was
+//! created in another network namespace.
+
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
+
+use netlink_bindings::builtin::Nlmsghdr;
+use netlink_bindings::traits::{NetlinkRequest, Protocol, Pusher};
+use nix::libc;
+use nix::sys::socket::{MsgFlags, NetlinkAddr, sendto};
+use socket2::{Domain, Socket, Type};
+
+use crate::exec::isolation::Namespaces;
+
+/// The size of the kernel's largest reply datagram, in bytes.
+const DATAGRAM_BYTES_MAX: usize = 32 << 10;
+
+/// A netlink socket. The kernel executes a request while it is being sent, so the replies are
+/// complete as soon as the socket has nothing more to read.
+#[derive(Debug)]
+pub(super) struct Netlink(Socket);
+
+/// Requests that are sent in one datagram.
+#[derive(Debug, Default)]
+pub(super) struct Messages(Vec<u8>);
+
+impl Netlink {
+    pub(super) fn of_host(protocol: i32) -> io::Result<Self> {
+        Self::new(Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol.into()))?)
+    }
+
+    pub(super) async fn of_job(namespaces: &Namespaces, protocol: i32) -> io::Result<Self> {
+        let domain = Domain::from(libc::AF_NETLINK);
+        Self::new(namespaces.socket(domain, Type::RAW, Some(protocol.into())).await?)
+    }
+
+    /// Sends one request, and returns the payloads of its replies.
+    pub(super) fn request(&self, request: &impl NetlinkRequest) -> io::Result<Vec<Vec<u8>>> {
+        let mut messages = Messages::default();
+        messages.push(request);
+        self.send(&messages)
+    }
+
+    /// Sends `messages`, and returns the payloads of the replies or the first error.
+    pub(super) fn send(&self, messages: &Messages) -> io::Result<Vec<Vec<u8>>> {
+        // With an explicit address, the kernel checks only the sender's privileges, and not those
+        // of the process that created the socket.
+        sendto(self.0.as_raw_fd(), &messages.0, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
+        let (mut buffer, mut replies) = (vec![0; DATAGRAM_BYTES_MAX], Vec::new());
+        loop {
+            match (&self.0).read(&mut buffer) {
+                Ok(length) => replies.extend(parse(&buffer[..length])),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        replies.into_iter().collect()
+    }
+
+    fn new(socket: Socket) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        Ok(Self(socket))
+    }
+}
+
+impl AsFd for Netlink {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl Messages {
+    pub(super) fn push(&mut self, request: &impl NetlinkRequest) {
+        let Protocol::Raw { request_type, .. } = request.protocol() else {
+            unreachable!("generic netlink families are not compiled in");
+        };
+        let header = Nlmsghdr {
+            len: (Nlmsghdr::len() + request.payload().len()) as u32,
+            r#type: request_type,
+            flags: request.flags() | libc::NLM_F_REQUEST as u16,
+            seq: 0,
+            pid: 0,
+        };
+        self.0.extend(header.as_slice());
+        self.0.extend(request.payload());
+        self.0.resize(self.0.len().next_multiple_of(4), 0);
+    }
+}
+
+/// Encodes an attribute that the kernel's specifications, and therefore the bindings, lack.
+pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = value.len() as u16 + 4;
+    let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+/// Appends encoded attributes. The bindings pad an attribute only when they add the next one.
+pub(super) fn append(mut parent: impl Pusher, attributes: &[u8]) {
+    let bytes = parent.as_vec_mut();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes.extend(attributes);
+}
+
+/// Splits a datagram into payloads and errors.
+fn parse(mut datagram: &[u8]) -> Vec<io::Result<Vec<u8>>> {
+    let mut replies = Vec::new();
+    while let Some(header) = datagram.get(..Nlmsghdr::len()).and_then(Nlmsghdr::new_from_slice) {
+        let length = header.len as usize;
+        let Some(payload) = datagram.get(Nlmsghdr::len()..length) else { break };
+        if ![libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&header.r#type.into()) {
+            replies.push(Ok(payload.to_vec()));
+        } else if let Some(code @ ..0) = payload.first_chunk().copied().map(i32::from_ne_bytes) {
+            replies.push(Err(io::Error::from_raw_os_error(-code)));
+        }
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    replies
+}
