@@ -74,7 +74,7 @@ async fn environment_comes_in_layers_and_from_earlier_steps() {
     let ended = job.check("success success success").await;
     assert_eq!(ended.log(0), "1 2 1-c\n");
     assert_eq!(ended.log(1), "step 1 from file 1-c\n/added\n");
-    let workspace = ended.dir.path().join("slot/w/w").canonicalize().unwrap();
+    let workspace = ended.dir.path().join("slot/work/workspace/workspace").canonicalize().unwrap();
     assert_eq!(ended.log(2), format!("1\no/r Linux true\n{}\n", workspace.display()));
 }
 
@@ -411,6 +411,7 @@ impl Job {
                     .into(),
                 user: workspace.user(),
                 has_bash: true,
+                network: Default::default(),
             },
             blobs: &blobs,
             agents,

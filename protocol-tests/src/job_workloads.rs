@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
 
+use crate::job_isolation::{JOB_PROCESS, host_pid};
 use crate::test_cluster::Cluster;
 use crate::test_farm::{Process, poll_until, process_state, wait_for, wait_for_lines};
 
@@ -26,7 +27,7 @@ jobs:
       matrix: {leg: [LEGS]}
     steps:
       - run: |
-          me="${{ matrix.leg }} ${{ runner.name }} $$"
+          me="${{ matrix.leg }} ${{ runner.name }} PROCESS"
           echo "$me" >> "DIR/started"
           exec 3<> <(:)
           while echo "$me $EPOCHREALTIME" >> "DIR/alive"; do
@@ -72,7 +73,8 @@ pub struct LongJobs {
 pub struct LongJob {
     pub leg: String,
     pub agent: String,
-    pub pid: u32,
+    /// The host's ID of the process, or `None` if the process had already exited.
+    pub pid: Option<u32>,
 }
 
 impl LongJobs {
@@ -81,7 +83,8 @@ impl LongJobs {
         let dir = farm.farm().dir().to_owned();
         ["started", "alive"].iter().for_each(|file| farm.farm().shared_file(file));
         let legs: Vec<String> = (1..=count).map(|leg| leg.to_string()).collect();
-        let run = farm.submit(&project(farm, "long", &LONG.replace("LEGS", &legs.join(", "))));
+        let workflow = LONG.replace("LEGS", &legs.join(", ")).replace("PROCESS", JOB_PROCESS);
+        let run = farm.submit(&project(farm, "long", &workflow));
         let watch = farm.watch(&run);
         let jobs = Self { dir, run, count, watch };
         jobs.started(count);
@@ -168,18 +171,17 @@ impl LongJobs {
 impl LongJob {
     fn read(line: &str) -> Self {
         let words: Vec<&str> = line.split(' ').collect();
-        let pid = words[2].parse().expect("a process id");
-        Self { leg: words[0].to_owned(), agent: words[1].to_owned(), pid }
+        Self { leg: words[0].to_owned(), agent: words[1].to_owned(), pid: host_pid(words[2]) }
     }
 
     /// Whether the process is stopped by a signal.
     pub fn is_frozen(&self) -> bool {
-        process_state(self.pid) == Some('T')
+        self.pid.and_then(process_state) == Some('T')
     }
 
     /// Whether the process has exited, even if it has not been reaped yet.
     pub fn is_gone(&self) -> bool {
-        matches!(process_state(self.pid), None | Some('Z' | 'X'))
+        matches!(self.pid.and_then(process_state), None | Some('Z' | 'X'))
     }
 }
 

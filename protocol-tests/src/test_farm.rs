@@ -1,15 +1,18 @@
 //! A test farm of real processes that communicate over a Unix socket, and helpers for killing
 //! processes and waiting for conditions.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::job_isolation::HostAccess;
 use crate::network_namespaces::Network;
 
 /// Timeout for any condition. It exists only to end a test that hangs, so it allows for a loaded
@@ -30,6 +33,9 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// the log.
 const LOG_IN_NETWORK: &str = "warn,steading_coordinator::scheduler::effects=info,steading_agent::cluster=info,steading_agent::session=info";
 
+/// Keeps an agent from fetching actions from GitHub. Earlier `--actions` options still apply.
+const NO_FURTHER_ACTIONS: &str = "--actions=none";
+
 /// A temporary directory for the data, sockets and logs of a test's processes.
 #[derive(Debug)]
 pub struct Farm {
@@ -37,6 +43,7 @@ pub struct Farm {
     dir: tempfile::TempDir,
     /// If set, each process runs in its own namespace of this network.
     network: Option<Network>,
+    host_access: Mutex<HostAccess>,
 }
 
 /// A child process that is killed with SIGKILL when dropped.
@@ -50,17 +57,18 @@ impl Farm {
     /// Creates a farm that uses the binary `stead`. No processes are started.
     pub fn new(stead: &str) -> Self {
         // The directory cannot be under `target/`, because Unix socket paths are limited in length.
-        // If the agent runs as root, jobs run as another user with a private `/tmp`, and they must
-        // still be able to write here.
-        let above = match nix::unistd::geteuid().is_root() {
-            true => PathBuf::from("/var/lib"),
+        // For root it is neither in `/tmp`, which jobs replace, nor in `/var`, which every agent
+        // inspects and copies into the root of each job.
+        let above = match nix::unistd::geteuid().is_root() && Path::new("/srv").is_dir() {
+            true => PathBuf::from("/srv"),
             false => std::env::temp_dir(),
         };
         let dir = tempfile::Builder::new().prefix("steading-").tempdir_in(above);
         let dir = dir.expect("make a folder");
         let open = std::fs::Permissions::from_mode(0o777);
         std::fs::set_permissions(dir.path(), open).expect("open the folder to jobs");
-        Self { stead: stead.into(), dir, network: None }
+        let host_access = HostAccess { directories: vec![dir.path().into()], ..Default::default() };
+        Self { stead: stead.into(), dir, network: None, host_access: Mutex::new(host_access) }
     }
 
     /// Like `new`, but runs each process in a network namespace with the process's name. CLI
@@ -76,7 +84,7 @@ impl Farm {
         self.network.as_ref()
     }
 
-    /// Returns the farm's temporary directory, in which tests may create files.
+    /// Returns the farm's temporary directory, in which tests and jobs may create files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -87,6 +95,34 @@ impl Farm {
         File::options().create(true).append(true).open(&path).expect("make a file");
         let open = std::fs::Permissions::from_mode(0o666);
         std::fs::set_permissions(&path, open).expect("open the file to jobs");
+    }
+
+    /// Makes another directory visible to the jobs of agents that start later.
+    pub fn share_directory(&self, directory: &Path) {
+        self.host_access().directories.push(directory.into());
+    }
+
+    /// Forwards a port of `127.0.0.1` to the jobs of agents that start later.
+    pub fn forward_port(&self, port: u16) {
+        self.host_access().ports.push(port);
+    }
+
+    /// Runs the jobs of agents that start later in the host's network.
+    pub fn share_network(&self) {
+        self.host_access().shares_network = true;
+    }
+
+    /// Returns the options that give an agent's jobs the shared directories and ports, and that keep
+    /// the agent away from GitHub. [`Farm::spawn`] adds them, so they are needed only for agents that
+    /// start in another way. They must follow a test's own `--actions`.
+    pub fn agent_options(&self) -> Vec<OsString> {
+        let mut options = self.host_access().agent_options(&self.stead);
+        options.push(NO_FURTHER_ACTIONS.into());
+        options
+    }
+
+    fn host_access(&self) -> MutexGuard<'_, HostAccess> {
+        self.host_access.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the path of the `stead` binary under test.
@@ -180,9 +216,17 @@ impl Farm {
     }
 
     /// Starts `stead` in the background. If `capture` is set, stdout is kept for
-    /// [`Process::finish`]. All other output goes to the log called `name`.
+    /// [`Process::finish`]. All other output goes to the log called `name`. An agent that isolates
+    /// its jobs also gets [`Farm::agent_options`].
     pub fn spawn(&self, name: &str, args: &[&str], capture: bool) -> Process {
-        self.spawn_as(&self.stead, name, args, capture)
+        let mut command = self.command(name, &self.stead, args);
+        if matches!(args, ["agent", option, ..] if option.starts_with("--")) {
+            match args.windows(2).any(|pair| pair == ["--user", "self"]) {
+                true => command.arg(NO_FURTHER_ACTIONS),
+                false => command.args(self.agent_options()),
+            };
+        }
+        self.start_command(name, command, capture)
     }
 
     /// Like `spawn`, but runs `program` instead of `stead`.

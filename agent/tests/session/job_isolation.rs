@@ -3,12 +3,10 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 
-use steading_agent::exec::supervisor::Supervisor;
 use steading_capabilities::skip;
 use steading_workflow::job::CacheSpec;
 
 use super::*;
-use crate::supervisor::{run_in, shell};
 
 #[tokio::test]
 async fn a_job_finds_nothing_that_another_left_outside_of_its_workspace() {
@@ -88,26 +86,24 @@ async fn a_job_with_a_cached_step_sees_the_same_paths_everywhere() {
             echo ${{{{ hashFiles('nothing') }}}}; ls / | grep -c usr"
         );
         let script = script.replace("= \"$HOME\"", "= $HOME");
-        let hash =
-            "test -n \"${{ hashFiles('/runner/work/w/sub/f') }}\" && cat /runner/work/w/sub/f";
-        farm.run_steps(1, vec![run_step(&script), run_step(hash), never_cached()]).await;
+        let workspace = "/runner/work/workspace/workspace";
+        let hash = "test -n \"${{ hashFiles('FILE') }}\" && cat FILE"
+            .replace("FILE", &format!("{workspace}/sub/f"));
+        farm.run_steps(1, vec![run_step(&script), run_step(&hash), never_cached()]).await;
         let report = farm.completed().await;
         assert_eq!(report.conclusion(), v1::Conclusion::Success, "{report:?} {}", farm.log(1));
-        let want = "/runner/work/w\n/runner/work/w /runner/temp /runner/temp /runner/tools\nfiles\nhome\n\n1\n";
+        let want = format!(
+            "{workspace}\n{workspace} /runner/_temp /runner/_temp /runner/_tool\nfiles\nhome\n\n1\n"
+        );
         assert_eq!(farm.log(1), want);
         assert_eq!(farm.log_of(1, 1), "x\n");
         assert!(!PathBuf::from("/runner/work").exists() && !PathBuf::from("/runner").exists());
 
-        // A job sees the machine's real paths if it has neither a cached step nor its own home, or
-        // if it mentions a program such as `sudo`.
-        let mut others = vec![vec![run_step(if own { "pwd # sudo" } else { "pwd" })]];
-        others.extend((!own).then(|| vec![run_step("pwd # sudo"), never_cached()]));
-        for (job, steps) in (2..).zip(others) {
-            farm.run_steps(job, steps).await;
-            farm.completed().await;
-            let real = farm.dir.path().display().to_string();
-            assert!(farm.log(job).starts_with(&real), "{}", farm.log(job));
-        }
+        // A job sees the machine's real paths only if it has neither a cached step nor isolation.
+        farm.run(2, &["pwd"]).await;
+        farm.completed().await;
+        let above = if own { Path::new("/runner") } else { farm.dir.path() };
+        assert!(Path::new(&farm.log(2)).starts_with(above), "{}", farm.log(2));
         farm.stop().await;
     }
 }
@@ -116,8 +112,6 @@ async fn a_job_with_a_cached_step_sees_the_same_paths_everywhere() {
 async fn a_job_may_remove_its_workspace_and_make_it_again() {
     let others = is_root().then_some(RunAs::PerSlotUid { base: 65_000 });
     for user in others.into_iter().chain([RunAs::SelfUser]) {
-        let mut farm = Farm::start_as(user).await;
-        farm.hello(&[]).await;
         // Avoid `/tmp` if possible, because some jobs have a private one.
         let place = if is_root() { "/var/lib" } else { "/tmp" };
         let other = tempfile::Builder::new().prefix("other").tempdir_in(place).unwrap();
@@ -127,6 +121,8 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
             std::fs::set_permissions(other.path().join(name), Permissions::from_mode(mode))
                 .unwrap();
         }
+        let mut farm = Farm::start_with_mounts(user, &[other.path()]).await;
+        farm.hello(&[]).await;
         let steps = [
             "touch old; cd /; rm -rf \"$GITHUB_WORKSPACE\" && mkdir -p \"$GITHUB_WORKSPACE\"",
             "ls -A; mkdir -p $RUNNER_TOOL_CACHE/tool/1.0 && touch new $RUNNER_TOOL_CACHE/tool/1.0/x",
@@ -150,12 +146,12 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
         farm.completed().await;
         let taken = farm.state.lock().unwrap().artifacts.len();
         assert_eq!(taken, 1 + usize::from(user == RunAs::SelfUser), "{}", farm.log_of(2, 1));
-        farm.run(3, &["ls -A; pwd -P | grep -c /w$"]).await;
+        farm.run(3, &["ls -A; pwd -P | grep -c /workspace$"]).await;
         assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
         assert_eq!(farm.log(3), "1\n");
         assert!(other.join("key").exists());
 
-        let elsewhere = "touch x; cd ..; mv w real; ln -s real w";
+        let elsewhere = "touch x; cd ..; mv workspace real; ln -s real workspace";
         farm.run(4, &[elsewhere, "echo ${{ hashFiles('x') != '' }}"]).await;
         let report = farm.completed().await;
         assert_eq!(report.conclusion(), v1::Conclusion::Success, "{}", report.message);
@@ -178,7 +174,7 @@ async fn files_above_the_workspace_are_cleaned_after_a_builtin_only_job() {
         assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
         farm.run(3, &["ls -A ..; find .. -name f"]).await;
         assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
-        assert_eq!(farm.log(3), "w\n");
+        assert_eq!(farm.log(3), "workspace\n");
         farm.stop().await;
     }
 }
@@ -188,8 +184,6 @@ async fn an_artifact_has_nothing_that_its_job_may_not_read() {
     if !is_root() {
         return;
     }
-    let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 66_000 }).await;
-    farm.hello(&[]).await;
     // Use `/var/lib`, because jobs have a private `/tmp`.
     let machine = tempfile::Builder::new().prefix("theirs").tempdir_in("/var/lib").unwrap();
     let theirs = machine.path().to_owned();
@@ -205,6 +199,8 @@ async fn an_artifact_has_nothing_that_its_job_may_not_read() {
     let shared = tempfile::Builder::new().prefix("theirs").tempdir_in("/var/tmp").unwrap();
     std::fs::set_permissions(shared.path(), Permissions::from_mode(0o755)).unwrap();
     std::fs::write(shared.path().join("f"), "").unwrap();
+    let mut farm = Farm::start_with_mounts(RunAs::PerSlotUid { base: 66_000 }, &[&theirs]).await;
+    farm.hello(&[]).await;
     let theirs = theirs.display().to_string();
     for (job, path, taken) in [
         (1, format!("{theirs}/secre?"), 0),
@@ -305,7 +301,7 @@ async fn a_slot_that_cannot_be_cleared_is_replaced() {
     let _free = Free(PathBuf::from(place).join("stays"));
     assert_eq!(report.conclusion(), v1::Conclusion::Success, "the job itself is as good as any");
     for job in 2..4 {
-        farm.run(job, &["basename $(dirname $(dirname $PWD)); ls"]).await;
+        farm.run(job, &["basename ${PWD%/job/work/*}; ls"]).await;
         let report = farm.completed().await;
         assert_eq!(report.conclusion(), v1::Conclusion::Success, "{}", report.message);
         assert_eq!(farm.log(job), "1\n");
@@ -376,56 +372,6 @@ struct Free(PathBuf);
 impl Drop for Free {
     fn drop(&mut self) {
         let _ = std::process::Command::new("chattr").arg("-i").arg(&self.0).status();
-    }
-}
-
-#[tokio::test]
-async fn mounts_are_made_ahead_and_shown_only_to_a_job_that_wants_them() {
-    if !has_user_namespaces() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let job = dir.path().to_owned();
-    let folders = vec![(job.clone(), "/made-ahead".into())];
-    let view = Some(steading_agent::View { job, folders, ..Default::default() });
-    let mut supervisor = crate::supervisor::start();
-    supervisor.prepare_view(view.clone()).await.unwrap();
-    assert!(dir.path().join("r").is_dir(), "where its root was put together");
-    for view in [None, view] {
-        supervisor.set_view(view.clone());
-        let (exit, _) = run_in(&mut supervisor, shell("test -d /made-ahead")).await.unwrap();
-        assert_eq!(exit.succeeded(), view.is_some());
-        supervisor.end_job().await.unwrap();
-    }
-}
-
-#[tokio::test]
-async fn next_job_sees_new_host_directories_and_mounts() {
-    if !has_user_namespaces() {
-        return;
-    }
-    // Keep the second directory out of `/tmp`, where other tests constantly create entries.
-    let dirs = [tempfile::tempdir(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))];
-    let dirs = dirs.map(Result::unwrap);
-    let [job, machine] = dirs.each_ref().map(|dir| dir.path().to_owned());
-    let folders = vec![(job.clone(), machine.join("missing"))];
-    let view = Some(steading_agent::View { job, folders, ..Default::default() });
-    // Run the supervisor in its own mount namespace, which acts as the machine.
-    let program = ["unshare", "--map-root-user", "--mount", env!("CARGO_BIN_EXE_steading-agent")];
-    let mut supervisor =
-        Supervisor::start(&program.map(str::to_owned), &[], &Default::default()).unwrap();
-    for (view, script) in [
-        (&view, "true"),
-        (&None, "mkdir new"),
-        (&view, "test -d new"),
-        (&None, "mount -t tmpfs none new && touch new/file"),
-        (&view, "test -f new/file"),
-    ] {
-        supervisor.set_view(view.clone());
-        let command = steading_agent::process::Command { cwd: machine.clone(), ..shell(script) };
-        let (exit, said) = run_in(&mut supervisor, command).await.unwrap();
-        assert!(exit.succeeded(), "{script}: {said}");
-        supervisor.end_job().await.unwrap();
     }
 }
 

@@ -151,7 +151,7 @@ async fn a_job_of_another_user_owns_its_workspace_and_nothing_of_the_agents() {
     let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 61_000 }).await;
     farm.hello(&[]).await;
     let script = "id -u; cd $GITHUB_WORKSPACE && touch mine $RUNNER_TEMP/t $HOME/h; echo o=1 >> $GITHUB_OUTPUT
-        ls $DATA $DATA/work $DATA/work/logs $DATA/../cas 2>/dev/null || echo hidden
+        ls $DATA $DATA/work $DATA/work/logs $DATA/../cas 2>/dev/null | grep -vxE '.*:|work|0|' || echo hidden
         cat $DATA/work/LOCK 2>/dev/null || echo closed
         grep NoNewPrivs /proc/self/status | cut -f2";
     std::fs::write(farm.dir.path().join("secret"), "leak=yes").unwrap();

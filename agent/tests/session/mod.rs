@@ -256,7 +256,19 @@ impl Farm {
     }
 
     async fn start_as(user: RunAs) -> Self {
-        Self::start_with(|config| config.user = user).await
+        Self::start_with_mounts(user, &[]).await
+    }
+
+    /// Like `stead agent`, isolates jobs unless they run as the agent's own user.
+    async fn start_with_mounts(user: RunAs, mounts: &[&Path]) -> Self {
+        Self::start_with(|config| {
+            config.user = user;
+            if user != RunAs::SelfUser {
+                config.isolation.enabled = true;
+                config.isolation.mounts = mounts.iter().map(PathBuf::from).collect();
+            }
+        })
+        .await
     }
 
     async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
@@ -500,6 +512,7 @@ fn config(dir: &Path, store: &Store) -> Config {
         data_dir: dir.join("agent"),
         blobs: BlobsSetting::Shared(store.clone()),
         user: RunAs::SelfUser,
+        isolation: Default::default(),
         sharing: None,
         keeps_failed: false,
         containers: steading_agent::ContainersSetting::None,

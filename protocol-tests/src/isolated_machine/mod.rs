@@ -84,6 +84,8 @@ impl Machine {
             skip("root", "only root can make a machine of mounts");
             return None;
         }
+        // All tests share the result, so it must describe the host and not this system.
+        crate::job_isolation::probe(&program(stead));
         if let Err(why) = enter_mount_namespace() {
             skip("root", why);
             return None;

@@ -2,13 +2,15 @@
 //! behind, and from other agents on the machine.
 
 use crate::STEAD;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use steading_agent::exec::limits::Cgroups;
 use steading_capabilities::skip;
-use steading_protocol_tests::test_farm::{Farm, Process, process_state, wait_for};
+use steading_protocol_tests::job_isolation::{JOB_PROCESS, host_pid};
+use steading_protocol_tests::test_farm::{Farm, Process, process_state, wait_for, wait_for_lines};
 
 #[test]
 fn jobs_do_not_notice_what_umask_their_agent_was_started_with() {
@@ -43,7 +45,7 @@ jobs:
 }
 
 #[test]
-fn restarted_agent_kills_processes_that_escaped_the_previous_agent() {
+fn job_processes_die_with_their_supervisor_and_a_restarted_agent_kills_the_rest() {
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "jobs have no users of their own, by which they are found");
     }
@@ -53,28 +55,33 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - run: |
-          env -i setsid sh -c 'echo $$ > DIR/new; mv DIR/new DIR/pid; exec sleep 1000' > /dev/null 2>&1 &
+          env -i setsid sh -c 'echo $(id -u) PROCESS >> DIR/hidden; exec sleep 1000' > /dev/null 2>&1 &
           sleep 1000
 ";
     let farm = Farm::new(STEAD);
     let _coordinator = farm.coordinator();
     let agent = farm.agent("a1");
-    let pipeline = PIPELINE.replace("DIR", &farm.dir().display().to_string());
+    let pipeline = PIPELINE.replace("PROCESS", JOB_PROCESS);
+    let pipeline = pipeline.replace("DIR", &farm.dir().display().to_string());
     let _submitted = farm.submit(&farm.project("p", &pipeline, &[]));
-    let file = farm.dir().join("pid");
-    wait_for("the process that hides", || file.exists());
-    let hidden = std::fs::read_to_string(file).expect("a number").trim().parse().expect("a number");
+    let line = wait_for_lines(&farm.dir().join("hidden"), 1).remove(0);
+    let (user, hidden) = line.split_once(' ').expect("a user and a process");
+    let hidden = host_pid(hidden).expect("the process runs");
+    // A process of the job's user outside its namespaces, as a job without namespaces could leave.
+    let mut stray = farm.command("stray", Path::new("sleep"), &["1000"]);
+    stray.uid(user.parse().expect("a user ID"));
+    let mut stray = farm.start_command("stray", stray, false);
 
-    // Pause the agent before killing its job supervisors, so that neither can clean up the job's
-    // detached process.
+    // Pause the agent before killing its job supervisors, so that neither can clean up.
     agent.signal(Signal::SIGSTOP);
     for supervisor in supervisors_of(agent.pid()) {
         kill(supervisor, Signal::SIGKILL).expect("kill a supervisor");
     }
+    wait_for("the job's end", || process_state(hidden).is_none_or(|state| state == 'Z'));
+    assert!(stray.is_running());
     agent.kill_9();
-    assert!(process_state(hidden).is_some_and(|state| state != 'Z'));
     let _agent = farm.agent("a1");
-    wait_for("its end", || process_state(hidden).is_none_or(|state| state == 'Z'));
+    wait_for("the stray process's end", || !stray.is_running());
 }
 
 #[test]

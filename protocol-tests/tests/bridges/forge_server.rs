@@ -18,6 +18,7 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
+use steading_protocol_tests::job_isolation::host_name;
 use steading_protocol_tests::test_farm::wait_for;
 use tokio::runtime::Runtime;
 
@@ -26,7 +27,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Defines the shell functions `ask PATH`, `mark NAME` and `gate NAME`. They require only bash and
 /// sed.
-const FUNCTIONS: &str = r#"ask() { (exec 3<>/dev/tcp/127.0.0.1/PORT; printf 'GET %s HTTP/1.0\r\n\r\n' "$1" >&3; sed '1,/^\r$/d' <&3); }; mark() { ask "/mark/$1"; }; gate() { ask "/gate/$1"; }"#;
+const FUNCTIONS: &str = r#"ask() { (exec 3<>/dev/tcp/ADDRESS; printf 'GET %s HTTP/1.0\r\n\r\n' "$1" >&3; sed '1,/^\r$/d' <&3); }; mark() { ask "/mark/$1"; }; gate() { ask "/gate/$1"; }"#;
 
 pub(super) struct Call {
     pub(super) method: Method,
@@ -105,7 +106,13 @@ impl Server {
 
     /// Returns `script` preceded by the definitions of `ask`, `mark` and `gate`.
     pub(super) fn script(&self, script: &str) -> String {
-        format!("{}; {script}", FUNCTIONS.replace("PORT", self.url.rsplit(':').next().unwrap()))
+        let address = self.url_for_jobs().trim_start_matches("http://").replace(':', "/");
+        format!("{}; {script}", FUNCTIONS.replace("ADDRESS", &address))
+    }
+
+    /// Returns the URL at which any job reaches this server, even if it is not the job's forge.
+    pub(super) fn url_for_jobs(&self) -> String {
+        self.url.replace("127.0.0.1", host_name(crate::STEAD))
     }
 
     /// Returns the suffix and arrival time of each mark that starts with `name`.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::json;
+use steading_protocol_tests::job_isolation::{JOB_PROCESS, host_pid};
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{process_state, wait_for};
 
@@ -232,9 +233,10 @@ fn jobs_survive_coordinator_and_forge_outages() {
     let (forge, mut farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     forge.bridge(&farm, &[]);
     let once = forge.queue("org", &["mark once; gate once", "echo to its end"]);
-    let spot = forge.queue("org-spot", &["mark spot-$$; gate spot; echo while away; mark done"]);
+    let script = format!("mark spot-{JOB_PROCESS}; gate spot; echo while away; mark done");
+    let spot = forge.queue("org-spot", &[&script]);
     forge.server.marked("once", 1);
-    let freezes = forge.server.marked("spot-", 1).parse().unwrap();
+    let freezes = host_pid(&forge.server.marked("spot-", 1)).unwrap();
     farm.kill_9(0);
     let new = forge.queue("org", &[":"]);
     wait_for("the spot job to freeze", || process_state(freezes) == Some('T'));

@@ -232,7 +232,9 @@ fn fork_job_runs_only_on_an_agent_for_untrusted_jobs() {
 #[test]
 fn caches_are_scoped_by_ref_and_artifacts_go_to_github() {
     let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
-    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
+    farm.farm().share_directory(&toolkit);
+    farm.add_agents(1, 1);
     let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
     install_node(&FakeGitHub::runner(&farm));
     hub.bridge(&farm, &["--labels", "org"]);
@@ -247,7 +249,7 @@ fn caches_are_scoped_by_ref_and_artifacts_go_to_github() {
         ("org", Job { branch: "other", ..main.clone() }, "other", "main"),
         ("forks", Job::from_fork(":"), "pushed", "fork"),
     ] {
-        let action = cache_action_script(&toolkit, &hub.server.url, who);
+        let action = cache_action_script(&toolkit, &hub.server.url_for_jobs(), who);
         assert_eq!(hub.result(hub.queue(label, Job { action, ..job })), "succeeded", "{who}");
         assert_eq!(hub.server.marked(&format!("cache-{who}-"), 1), found, "{who}");
     }

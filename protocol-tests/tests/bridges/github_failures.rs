@@ -2,6 +2,7 @@
 //! cover the rows of the failure table in `ops/docs/runners.md`.
 
 use nix::sys::signal::Signal;
+use steading_protocol_tests::job_isolation::{JOB_PROCESS, host_pid};
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{process_state, wait_for};
 
@@ -11,7 +12,7 @@ use crate::STEAD;
 
 /// Returns a job that reports its PID in a mark and then waits at the gate `name`.
 fn waiting(name: &str) -> Job {
-    Job::on_main(&format!("mark {name}-$$; gate {name}; mark done-{name}"))
+    Job::on_main(&format!("mark {name}-{JOB_PROCESS}; gate {name}; mark done-{name}"))
 }
 
 /// Returns the output of `stead explain` for a run.
@@ -27,7 +28,7 @@ fn jobs_survive_failover_and_only_spot_jobs_freeze_without_coordinators() {
     let [once, spot] = [("org", "once"), ("org-spot", "spot")]
         .map(|(label, name)| hub.queue(label, waiting(name)));
     let [goes_on, freezes] =
-        ["once-", "spot-"].map(|name| hub.server.marked(name, 1).parse().unwrap());
+        ["once-", "spot-"].map(|name| host_pid(&hub.server.marked(name, 1)).unwrap());
     let leader = farm.leader();
     replace_leader(&mut farm, leader);
     assert_eq!(hub.result(hub.queue("org", Job::on_main(":"))), "succeeded");

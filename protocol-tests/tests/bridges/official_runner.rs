@@ -50,6 +50,7 @@ impl OfficialRunner {
             .unwrap();
         let service =
             BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        farm.farm().forward_port(service.split(':').nth(2).unwrap().parse().unwrap());
         *hub.front.service.lock() = Some(service.clone());
         hub.bridge(&farm, &["--labels", "org", "--runner", runner.to_str().unwrap()]);
         Some(Self { hub, farm, service, _process: process })
@@ -106,13 +107,15 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
     else {
         return;
     };
+    it.farm.farm().share_directory(&toolkit);
     let (_agent, server) = (it.agent(&[]), &it.hub.server);
+    let url = server.url_for_jobs();
     let upload = format!(
         "await (await import('{}/@actions/artifact/lib/artifact.js')).default.uploadArtifact('it', ['made'], '.');",
         toolkit.display()
     );
-    it.publish("me/first@v1", &(cache_action_script(&toolkit, &server.url, "first") + &upload));
-    it.publish("me/second@v1", &cache_action_script(&toolkit, &server.url, "second"));
+    it.publish("me/first@v1", &(cache_action_script(&toolkit, &url, "first") + &upload));
+    it.publish("me/second@v1", &cache_action_script(&toolkit, &url, "second"));
     for (action, found) in [("first", "nothing"), ("second", "first")] {
         let steps = json!({"steps": [{"run": "echo hello from $RUNNER_NAME"}, {"uses": format!("me/{action}@v1")}]});
         let (conclusion, log) = it.run(Job::on_main(""), steps);
@@ -163,12 +166,8 @@ fn official_runner_uses_the_agents_container_engine() {
         .output()
         .unwrap();
     assert!(made.status.success(), "{made:?}");
-    let script = format!("DOCKER_HOST={host} exec \"$0\" \"$@\"");
     let (endpoints, token) = (it.farm.endpoints(), it.farm.token(&["--role", "agent"]));
     let words = [
-        "-c",
-        &script,
-        STEAD,
         "agent",
         "--coordinator",
         &endpoints,
@@ -179,7 +178,9 @@ fn official_runner_uses_the_agents_container_engine() {
         "--containers",
         "trusted",
     ];
-    let _agent = it.farm.farm().spawn_as("sh".as_ref(), "a", &words, false);
+    let mut agent = it.farm.farm().command("a", STEAD.as_ref(), &words);
+    agent.args(it.farm.farm().agent_options()).env("DOCKER_HOST", &host);
+    let _agent = it.farm.farm().start_command("a", agent, false);
 
     let serves = format!(
         "FROM {IMAGE}\nCMD [\"nc\", \"-ll\", \"-p\", \"7000\", \"-e\", \"cat\", \"/where\"]\n"

@@ -46,14 +46,14 @@ jobs:
       - run: cat count.txt
 "#;
 
-/// A workflow whose job appends its PID to `started` and then runs until the file `go` exists.
+/// A workflow whose job appends a line to `started` and then runs until the file `go` exists.
 const LONG: &str = r#"on: push
 jobs:
   long:
     runs-on: ubuntu-latest
     steps:
       - run: |
-          echo "$$" >> "DIR/started"
+          echo started >> "DIR/started"
           while [ ! -e "DIR/go" ]; do sleep 0.2; done
 "#;
 
@@ -89,6 +89,7 @@ fn backup_under_load_restores_every_run_but_no_old_identity() {
     (0..COORDINATORS).for_each(|coordinator| old.kill_9(coordinator));
     old.agents().drain(..).for_each(Process::kill_9);
     let farm = Farm::new(machine.stead());
+    farm.share_directory(old.farm().dir());
     let origin = old.farm().dir().join("origin");
     let keys = format!("{}.keys", file.display());
     let restored = farm.stead(&[

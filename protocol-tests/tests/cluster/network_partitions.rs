@@ -126,7 +126,7 @@ fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
     let moment = Moment::now();
     let stopped = || std::iter::once(&own).chain(&supervisors);
     stopped().for_each(|pid| signal(*pid, Signal::SIGSTOP));
-    lost.iter().for_each(|job| signal(job.pid, Signal::SIGSTOP));
+    lost.iter().for_each(|job| signal(job.pid.expect("the job runs"), Signal::SIGSTOP));
     story.wait_until_elsewhere(&moment, &lost);
     // Resume the agent and the supervisors. Only the supervisors can resume the jobs, and they must
     // not.

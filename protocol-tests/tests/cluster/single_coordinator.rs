@@ -5,6 +5,7 @@ use crate::STEAD;
 use std::path::Path;
 
 use nix::sys::signal::Signal;
+use steading_protocol_tests::job_isolation::{JOB_PROCESS, host_pid};
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{Farm, Process, process_state, wait_for, wait_for_lines};
 
@@ -16,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - run: |
-          echo $$ >> "$DIR/started"
+          echo PROCESS >> "$DIR/started"
           count=0
           while [ ! -e "$DIR/go" ]; do
             count=$((count + 1))
@@ -49,7 +50,7 @@ fn a_job_without_a_coordinator_freezes_and_thaws() {
     let coordinator = farm.coordinator();
     let _agent = farm.agent("a1");
     let submit = farm.submit(&long_project(&farm));
-    let pid: u32 = wait_for_lines(&farm.dir().join("started"), 1)[0].parse().expect("a pid");
+    let pid = first_job_process(&farm);
 
     coordinator.kill_9();
     wait_for("the job to freeze", || process_state(pid) == Some('T'));
@@ -70,7 +71,7 @@ fn a_job_whose_agent_dies_is_gone_before_it_starts_again() {
     let _coordinator = farm.coordinator();
     let agent = farm.agent("a1");
     let submit = farm.submit(&long_project(&farm));
-    let first: u32 = wait_for_lines(&farm.dir().join("started"), 1)[0].parse().expect("a pid");
+    let first = first_job_process(&farm);
 
     let killed = std::time::Instant::now();
     agent.kill_9();
@@ -91,7 +92,7 @@ fn a_log_that_ends_without_a_coordinator_has_no_gap() {
     let coordinator = farm.coordinator();
     let _agent = farm.agent("a1");
     let submit = farm.submit(&long_project(&farm));
-    let pid: u32 = wait_for_lines(&farm.dir().join("started"), 1)[0].parse().expect("a pid");
+    let pid = first_job_process(&farm);
 
     coordinator.kill_9();
     std::fs::write(farm.dir().join("go"), "").expect("let the job end");
@@ -183,8 +184,13 @@ fn long_project(farm: &Farm) -> std::path::PathBuf {
     // Any user must be able to write the file: if other agents share the host, a restarted agent
     // may run jobs under different user IDs.
     farm.shared_file("started");
-    let pipeline = LONG_JOB.replace("$DIR", &farm.dir().display().to_string());
-    farm.project("long", &pipeline, &[])
+    let pipeline = LONG_JOB.replace("PROCESS", JOB_PROCESS);
+    farm.project("long", &pipeline.replace("$DIR", &farm.dir().display().to_string()), &[])
+}
+
+/// Waits until the long job has started, and returns the host's ID of its shell.
+fn first_job_process(farm: &Farm) -> u32 {
+    host_pid(&wait_for_lines(&farm.dir().join("started"), 1)[0]).expect("the job runs")
 }
 
 /// Waits for the run to finish and asserts that it succeeded.

@@ -1,10 +1,8 @@
 //! Tests an agent under the conditions of a pod, but without Kubernetes.
 
-use std::path::Path;
-
 use nix::sys::signal::Signal;
-use steading_capabilities::skip;
 use steading_protocol_tests::helm_chart::{Chart, WITH_BUCKET};
+use steading_protocol_tests::simulated_pod;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{Process, wait_for, wait_for_lines};
 
@@ -35,7 +33,7 @@ jobs:
 #[test]
 fn term_in_a_pod_hands_back_sixteen_jobs_within_its_window() {
     let farm = Cluster::without_agents(STEAD, 1);
-    let Some(agent) = in_a_user_namespace(&farm) else { return };
+    let Some(agent) = start_agent_in_pod(&farm) else { return };
     let run = submit(&farm);
     for line in wait_for_lines(&farm.farm().dir().join("started"), JOBS) {
         let user: u32 = line.trim_start_matches("pod ").parse().expect("a user");
@@ -112,30 +110,15 @@ pub(super) fn assert_handed_back(farm: &Cluster, run: &str, noticed: u64) {
     assert!(back_ms.len() == JOBS && back_ms[JOBS - 1] <= WINDOW_MS);
 }
 
-/// Starts an agent as root in a user namespace with 65,536 IDs, like a pod with `hostUsers: false`.
-fn in_a_user_namespace(farm: &Cluster) -> Option<Process> {
-    let unshare = ["--user", "--mount"];
-    let can = std::process::Command::new("unshare").args(unshare).arg("true").status();
-    if !nix::unistd::geteuid().is_root() {
-        skip("root", "only root gives a namespace so many users");
-        return None;
-    }
-    if !can.is_ok_and(|status| status.success()) {
-        skip("namespaces", "there are no user namespaces");
-        return None;
-    }
-    let script = format!(
-        "until grep -q . /proc/self/gid_map; do :; done; mount -t tmpfs tmpfs /run && exec \"$0\" agent \
-         --coordinator {} --join {} --data-dir pod --name pod --spot --slots {JOBS} --leave-window-ms {WINDOW_MS}",
+/// Starts an agent in a simulated pod. Its jobs share a network, because the simulated pod has no
+/// network of its own to connect them to.
+fn start_agent_in_pod(farm: &Cluster) -> Option<Process> {
+    let line = format!(
+        "agent --coordinator {} --join {} --data-dir pod --name pod --spot --slots {JOBS} \
+         --leave-window-ms {WINDOW_MS} --network shared --mount {}",
         farm.endpoints(),
         farm.token(&["--role", "agent"]),
+        farm.farm().dir().display(),
     );
-    let args = [&unshare[..], &["sh", "-c", &script, STEAD]].concat();
-    let agent = farm.farm().spawn_as(Path::new("unshare"), "pod", &args, false);
-    let map = |name: &str| format!("/proc/{}/{name}_map", agent.pid());
-    wait_for("its namespace", || std::fs::read(map("uid")).is_ok_and(|it| it.is_empty()));
-    for name in ["uid", "gid"] {
-        std::fs::write(map(name), "0 0 65536").expect("give it users");
-    }
-    Some(agent)
+    simulated_pod::spawn(farm.farm(), "pod", &[], &Vec::from_iter(line.split(' ')))
 }

@@ -1,12 +1,13 @@
 //! Runs a real Kubernetes control plane on loopback, without real nodes.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 use steading_capabilities::skip;
 use steading_coordinator::PoolsSetting;
-use steading_protocol_tests::port_allocation::{reserve_port, unique_loopback_address};
+use steading_protocol_tests::port_allocation::reserve_port;
 use steading_protocol_tests::test_farm::{Farm, Process, wait_for};
 
 const PROGRAMS: [&str; 5] =
@@ -33,7 +34,7 @@ impl ControlPlane {
             skip("kubernetes", format!("no folder has {}", PROGRAMS.join(", ")));
             return None;
         };
-        let host = unique_loopback_address();
+        let host = Ipv4Addr::LOCALHOST;
         let [store, peers, api] = [(); 3].map(|()| reserve_port(host).port());
         let (folder, server) = (Farm::new(crate::STEAD), format!("https://{host}:{api}"));
         let mut plane = Self { processes: Vec::new(), folder, programs, server };
@@ -146,9 +147,12 @@ impl ControlPlane {
         }
     }
 
-    /// Returns the admin's kubeconfig with embedded credentials, and the directory that contains
-    /// kubectl.
-    pub(crate) fn for_jobs(&self) -> (String, String) {
+    /// Lets the jobs of agents that start later use this control plane. Returns the admin's
+    /// kubeconfig with embedded credentials, and the directory that contains kubectl.
+    pub(crate) fn share_with_jobs(&self, farm: &Farm) -> (String, String) {
+        let (_, port) = self.server.rsplit_once(':').expect("a port");
+        farm.forward_port(port.parse().expect("a port"));
+        farm.share_directory(&self.programs);
         (self.kubectl("config view --flatten"), self.programs.display().to_string())
     }
 

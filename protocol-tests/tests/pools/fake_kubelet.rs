@@ -2,6 +2,7 @@
 //! current join token, restarted if it fails, and stopped with SIGTERM.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -41,6 +42,7 @@ pub(super) struct Nodes {
     agents: Agents,
     endpoints: String,
     dir: PathBuf,
+    agent_options: Vec<OsString>,
     pub(super) work: Work,
     pods: Mutex<BTreeMap<String, Pod>>,
 }
@@ -69,6 +71,7 @@ impl Kubelet {
             agents,
             endpoints: farm.endpoints(),
             dir: farm.farm().dir().to_owned(),
+            agent_options: farm.farm().agent_options(),
             work: Work::default(),
             pods: Mutex::default(),
         });
@@ -179,7 +182,8 @@ impl Nodes {
         command
             .args(["agent", "--coordinator", &self.endpoints, "--data-dir"])
             .arg(&dir)
-            .args(args);
+            .args(args)
+            .args(&self.agent_options);
         command.env("STEADING_TOKEN", token).stdout(Stdio::null()).kill_on_drop(true);
         let mut child = command.spawn()?;
         if let Some(status) = pod.term.run_until_cancelled(child.wait()).await {

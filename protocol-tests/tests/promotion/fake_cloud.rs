@@ -2,7 +2,6 @@
 
 use std::net::TcpStream;
 
-use steading_protocol_tests::port_allocation::{reserve_port, unique_loopback_address};
 use steading_protocol_tests::test_farm::Process;
 
 use super::{Shop, example, program};
@@ -46,7 +45,7 @@ impl Cloud {
             program("STEADING_PYTHON", "python3")?,
             program("STEADING_REGISTRY", "docker-registry")?,
         );
-        let [registry, run] = [(); 2].map(|()| reserve_port(unique_loopback_address()).to_string());
+        let [registry, run] = shop.servers.map(|address| address.to_string());
         shop.write("registry.yml", &format!(
             "{{version: 0.1, storage: {{filesystem: {{rootdirectory: DIR/registry}}, delete: {{enabled: true}}}}, http: {{addr: '{registry}'}}}}"));
         let (farm, stand_in) = (shop.farm.farm(), example("isectech/cloud-run.py"));

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::{Request, Response};
-use steading_protocol_tests::port_allocation::{reserve_port, unique_loopback_address};
 use steading_protocol_tests::test_farm::Process;
 
 use super::{BUILD, DEPLOY, Shop, program};
@@ -57,7 +56,7 @@ impl Proxy {
     ) -> Option<(Shop, Self)> {
         let (haproxy, shop) =
             (program("STEADING_HAPROXY", "haproxy")?, Shop::start(coordinators, slots));
-        let [front, admin] = [(); 2].map(|()| reserve_port(unique_loopback_address()));
+        let [front, admin] = shop.servers;
         let in_bash = |it: SocketAddr| it.to_string().replace(':', "/");
         shop.write(
             "source/proxy.sh",

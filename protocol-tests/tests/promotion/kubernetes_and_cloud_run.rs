@@ -84,8 +84,9 @@ jobs:
 #[test]
 fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
     let Some(plane) = ControlPlane::start() else { return };
-    let shop = Shop::start(1, 2);
-    let (config, programs) = plane.for_jobs();
+    let mut shop = Shop::start(1, 0);
+    let (config, programs) = plane.share_with_jobs(shop.farm.farm());
+    shop.farm.add_agents(1, 2);
     shop.write("kubeconfig", &config);
     shop.farm.farm().shared_file("seen");
     prepare_cluster(&plane);

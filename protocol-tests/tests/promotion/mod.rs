@@ -11,11 +11,13 @@ mod promote_and_rollback;
 mod provenance;
 mod rollouts;
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
 use steading_capabilities::skip;
+use steading_protocol_tests::port_allocation::reserve_port;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{poll_until, within_budget};
 
@@ -49,13 +51,18 @@ jobs:
 /// and the farm trusts the ref and commit that `ci` states.
 struct Shop {
     farm: Cluster,
+    /// Addresses for the test's servers, which jobs reach at the same addresses.
+    servers: [SocketAddr; 2],
 }
 
 impl Shop {
     fn start(coordinators: usize, slots: usize) -> Self {
         let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());
-        let it =
-            Self { farm: Cluster::start(&program, coordinators, usize::from(slots > 0), slots) };
+        let mut farm = Cluster::without_agents(&program, coordinators);
+        let servers = [(); 2].map(|()| reserve_port(Ipv4Addr::LOCALHOST));
+        servers.iter().for_each(|server| farm.farm().forward_port(server.port()));
+        farm.add_agents(usize::from(slots > 0), slots);
+        let it = Self { farm, servers };
         it.stead("root", "project add default");
         it.log_in("ci");
         it.stead("root", "grant add ci run --vouch --project *");

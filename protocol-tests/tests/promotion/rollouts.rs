@@ -2,6 +2,7 @@
 //! HAProxy to see which version really serves traffic.
 
 use nix::sys::signal::Signal;
+use steading_protocol_tests::job_isolation::{JOB_PROCESS, host_pid};
 use steading_protocol_tests::job_workloads::number;
 use steading_protocol_tests::test_farm::process_state;
 
@@ -193,7 +194,7 @@ fn rollouts_are_serialized_and_rollbacks_overtake_queued_builds() {
     let run = promote(&shop, &proxy, "bad", "live");
     shop.wait_until_held("live", 1);
     let legs = Vec::from_iter((0..250).map(|it| it.to_string())).join(", ");
-    let script = "echo live build 0 >> DIR/calls; until mv DIR/turns/one DIR/turns/$$; do sleep 0.05; done 2> /dev/null";
+    let script = "echo live build 0 >> DIR/calls; until mv DIR/turns/one DIR/turns/taken; do sleep 0.05; done 2> /dev/null";
     shop.write("builds/ci.yml", &format!(
         "on: push\njobs:\n  it:\n    runs-on: ubuntu-latest\n    strategy: {{matrix: {{leg: [{legs}]}}}}\n    steps: [run: '{script}']"));
     let builds = number("STEADING_WAITING", 250).div_ceil(250);
@@ -328,11 +329,13 @@ fn without_a_majority_the_weights_stay() {
     let Some((shop, proxy)) = Proxy::start(1, 1, &["live"]) else { return };
     first(&shop, &proxy, &["live"]);
     shop.farm.farm().shared_file("pid");
-    shop.write("live.sh", "[ $verb$WEIGHT != shift50 ] || { echo $$ > DIR/pid; hold; }");
+    let script =
+        format!("[ $verb$WEIGHT != shift50 ] || {{ echo {JOB_PROCESS} > DIR/pid; hold; }}");
+    shop.write("live.sh", &script);
     let run = promote(&shop, &proxy, "v2", "live");
     shop.wait_until_held("live", 1);
     shop.farm.signal(0, Signal::SIGSTOP);
-    let pid = shop.read("pid").trim().parse().unwrap();
+    let pid = host_pid(&shop.read("pid")).unwrap();
     shop.until("frozen", || process_state(pid) == Some('T'));
     shop.farm.farm().shared_file("go-live");
     assert_eq!(proxy.serves("live"), "v1 90, v2 10");

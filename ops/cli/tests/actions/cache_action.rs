@@ -1,6 +1,7 @@
 //! Tests the built-in `actions/cache`, including that it saves and restores the same files as
 //! GitHub's `@actions/cache` client.
 
+use crate::support::TestDir;
 use crate::support::forge::{Forge, check_order};
 
 /// Values of the `path` input to test. Each value is a newline-separated list of patterns.
@@ -142,14 +143,13 @@ fn read_only_cache_mode_saves_nothing() {
 
 #[test]
 fn restored_virtualenv_is_relocated_to_the_current_job() {
-    let Some(forge) = Forge::new() else { return };
-    // Jobs normally run at a fixed virtual path, but a job that mentions `sudo` runs at its real
-    // path on the host. This gives the saving and restoring jobs different paths.
-    let run = |key: &str, word: &str| {
-        forge.run(&format!(
+    let place = TestDir::empty();
+    // Jobs normally run at a fixed virtual path, but with `--host-env` they run at their real path
+    // on the host. This gives the saving and restoring jobs different paths.
+    let run = |key: &str, options: &[&str]| {
+        let steps = format!(
             r#"      - {{uses: actions/cache@v5, with: {{path: ".venv\n~/venv", key: {key}}}}}
       - run: |
-          : {word}
           for venv in $PWD/.venv ~/venv; do
             editable=$venv/lib/python3/site-packages/it.pth
             if [ ! -d $venv ]; then
@@ -162,9 +162,11 @@ fn restored_virtualenv_is_relocated_to_the_current_job() {
             test $(readlink $venv/bin/python) = $RUNNER_TOOL_CACHE/python
           done
 "#
-        ))
+        );
+        place.run_with_new_home(&steps, options)
     };
-    for (key, saves, restores) in [("a", "sudo", ""), ("b", "", "sudo")] {
+    let (real, fixed): (&[&str], &[&str]) = (&["--host-env"], &[]);
+    for (key, saves, restores) in [("a", real, fixed), ("b", fixed, real)] {
         run(key, saves).assert_exit(0).assert_contains("Cache saved");
         run(key, restores).assert_exit(0).assert_contains("Cache restored");
     }

@@ -442,6 +442,7 @@ fn private_repository_always_receives_exactly_one_token() {
     git(&mirror, &["update-server-info"]);
     git(&place, &["remote", "add", "origin", "https://forge.invalid/o/r"]);
     let server = serve_privately(mirror.path().join(".git"));
+    let (_, port) = server.rsplit_once(':').unwrap();
     let with = format!(
         "github-server-url: '{server}', ref: main, fetch-depth: 0, token: one-token, path: 'r[1]'"
     );
@@ -457,14 +458,14 @@ fn private_repository_always_receives_exactly_one_token() {
     );
     place.write("ci.yml", pipeline(&steps));
     place
-        .run(&["run", "ci.yml", "--verbose"])
+        .run(&["run", "ci.yml", "--verbose", "--forward-port", port])
         .assert_exit(0)
         .assert_contains("Waiting 3 seconds before trying again")
         .assert_contains("403");
     let with = format!("ref: other, github-server-url: '{server}'");
     place.write("ci.yml", pipeline(&format!("- {{uses: actions/checkout@v4, with: {{{with}}}}}")));
     place
-        .run(&["run", "ci.yml"])
+        .run(&["run", "ci.yml", "--forward-port", port])
         .assert_exit(1)
         .assert_contains("a private repository requires the `token` input");
 }

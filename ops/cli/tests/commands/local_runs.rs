@@ -4,6 +4,7 @@
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};
 
+use crate::support::job_isolation::host_pid;
 use crate::support::{CommandOutput, TestDir};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -96,7 +97,8 @@ fn start(place: &TestDir, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut said = lines.by_ref().map_while(Result::ok);
     let pid = said.find_map(|line| line.strip_prefix("a | pid ")?.trim().parse().ok());
-    (child, lines, pid.expect("the step prints its pid"))
+    let pid = host_pid(child.id(), pid.expect("the step prints its pid")).expect("the step runs");
+    (child, lines, pid.cast_signed())
 }
 
 /// Reads one line of a command's output and closes the pipe, like `head -n 1`. Asserts that the

@@ -359,10 +359,13 @@ fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
         let a = format!("a: {{runs-on: host, steps: [{{run: '{tell}'}}, {{run: '{harm}'}}]}}");
         let b = format!("b: {{runs-on: host, needs: a, steps: [{{run: '{tell}'}}]}}");
         place.write("p.yml", format!("on: push\njobs: {{{a}, {b}}}"));
-        let said = place.run(&["run", "p.yml", "--slots", "1", "--verbose"]).assert_exit(0);
-        let had =
-            said.out.lines().find_map(|line| line.strip_prefix("a | a has ")).unwrap().to_owned();
-        said.assert_contains(&format!("b | b has {had}\n"));
+        // The parent is the job's init process, or the slot's supervisor with `--host-env`.
+        for options in [&[][..], &["--host-env"]] {
+            let words = [&["run", "p.yml", "--slots", "1", "--verbose"], options].concat();
+            let said = place.run(&words).assert_exit(0);
+            let had = said.out.lines().find_map(|line| line.strip_prefix("a | a has ")).unwrap();
+            assert!(said.out.contains(&format!("b | b has {had}\n")), "{said}");
+        }
     }
 }
 

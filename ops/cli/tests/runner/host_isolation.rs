@@ -177,10 +177,10 @@ fn jobs_begin_in_the_order_in_which_they_are_written() {
 #[test]
 fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before() {
     let place = TestDir::empty();
-    let own = place.path().canonicalize().unwrap().join(".steading/state/agent/work/0");
+    let own = place.path().canonicalize().unwrap().join(".steading/state/agent/work/0/job");
     // The second job restricts the permissions of the parent directory.
     let run = format!(
-        "test -d {0}/w; test ! -e {0}/../left; touch {0}/../left; [ $N != 2 ] || chmod 700 {0}/..",
+        "test -d {0}/work; test ! -e {0}/../left; touch {0}/../left; [ $N != 2 ] || chmod 700 {0}/..",
         own.display()
     );
     let steps = format!("steps: [{{run: '{run}', env: {{N: '${{{{ matrix.n }}}}'}}}}]");
@@ -198,30 +198,25 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
 #[test]
 fn a_cache_is_restored_where_the_job_has_its_home() {
     let place = TestDir::empty();
-    let mut jobs = String::new();
-    // Jobs normally run at a fixed virtual path, but a job that mentions `sudo` runs at its real
-    // path on the host. Restore the cache in both directions.
-    for (job, saver, other) in
-        [("a", "", ""), ("b", "a", "sudo true"), ("c", "", "sudo true"), ("d", "c", "")]
-    {
-        let key = if saver.is_empty() { job } else { saver };
-        let needs = format!("    needs: [{saver}]\n");
-        jobs += &format!(
-            "  {job}:\n    runs-on: ubuntu-latest\n{needs}    steps:
-      - uses: actions/cache@v5
-        with: {{path: \"~/.tool.d\\n${{{{ github.workspace }}}}/out\", key: '{key}'}}
+    let run = |key: &str, options: &[&str]| {
+        let steps = format!(
+            "      - uses: actions/cache@v5
+        with: {{path: \"~/.tool.d\\n${{{{ github.workspace }}}}/out\", key: {key}}}
       - run: |
           if [ -e ~/.tool.d/x ]; then cat ~/.tool.d/x out/y; exit; fi
-          mkdir -p ~/.tool.d out; echo home {job} > ~/.tool.d/x; echo out {job} > out/y
-      - {{if: false, run: '{other}'}}\n"
+          mkdir -p ~/.tool.d out; echo home {key} > ~/.tool.d/x; echo out {key} > out/y\n"
         );
+        place.run_with_new_home(&steps, options).assert_exit(0)
+    };
+    // Jobs normally run at a fixed virtual path, but with `--host-env` they run at their real path
+    // on the host. Restore the cache in both directions.
+    let (real, fixed): (&[&str], &[&str]) = (&["--host-env"], &[]);
+    for (key, saves, restores) in [("one", fixed, real), ("two", real, fixed)] {
+        run(key, saves).assert_contains("Cache saved");
+        run(key, restores)
+            .assert_contains(&format!("a | home {key}"))
+            .assert_contains(&format!("a | out {key}"));
     }
-    place.write("p.yml", format!("on: push\njobs:\n{jobs}"));
-    let said = place.run(&["run", "p.yml", "--verbose"]).assert_exit(0);
-    said.assert_contains("b | home a")
-        .assert_contains("b | out a")
-        .assert_contains("d | home c")
-        .assert_contains("d | out c");
 }
 
 #[test]
@@ -271,7 +266,6 @@ fn write(place: &TestDir, script: &str) {
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {steps}"));
 }
 
-/// A job may reuse the previous job's namespaces only if the previous job created no files in them.
 #[test]
 fn a_job_finds_nothing_of_the_one_before_beside_its_own_folders() {
     let place = TestDir::empty();
@@ -333,7 +327,8 @@ fn host_root_is_not_mounted_under_job_directories() {
     for above in [place.path(), env!("CARGO_TARGET_TMPDIR").as_ref()] {
         let data = tempfile::tempdir_in(above).unwrap();
         let data = data.path().to_str().unwrap();
-        write(&place, &format!("cd {data}/agent/work/0; echo \"[$(ls -A r 2>/dev/null)]\""));
+        let find = "find . -maxdepth 6 -path '*/usr/bin/env'";
+        write(&place, &format!("cd {data}/agent/work/0; echo \"[$({find})]\""));
         place
             .run(&["run", "p.yml", "--verbose", "--data-dir", data])
             .assert_exit(0)
@@ -355,11 +350,13 @@ fn workspace_cleanup_leaves_mounted_directories_intact() {
     let job = "runs-on: ubuntu-latest\n    strategy: {matrix: {n: [1, 2]}}";
     let pipeline = place.write("p.yml", format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"));
     let story = "mkfifo runs mounted; mkdir precious; echo kept > precious/file
-        (read it < runs; mount --bind precious state/agent/work/0/w/w; echo > mounted) >&- 2>&- &
+        (read it < runs; workspace=$(find state/agent/work/0/job/work -mindepth 2 -maxdepth 2)
+         mount --bind precious $workspace && touch was-mounted; echo > mounted) >&- 2>/dev/null &
         $0 run $1 --data-dir state --slots 1 >&2; kill $! 2>&-; cat precious/file";
     command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]).arg(pipeline);
     let said = CommandOutput::of(command.current_dir(beside.path()).output().unwrap());
     said.assert_contains("2 succeeded").assert_contains("kept");
+    assert!(beside.path().join("was-mounted").exists());
 }
 
 #[test]

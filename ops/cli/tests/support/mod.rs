@@ -4,6 +4,7 @@
 
 pub use steading_capabilities::tool;
 pub mod forge;
+pub mod job_isolation;
 pub mod registry;
 
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -71,7 +72,14 @@ impl TestDir {
     /// settings.
     pub fn stead(&self, words: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
-        command.args(words).current_dir(self.path()).stdin(Stdio::null());
+        match words {
+            // Without separate networks, jobs run one at a time, and many tests need more.
+            ["run", rest @ ..] if !job_isolation::has_job_networks() => {
+                command.args(["run", "--network=shared"]).args(rest)
+            }
+            _ => command.args(words),
+        };
+        command.current_dir(self.path()).stdin(Stdio::null());
         for name in ["STEADING_COORDINATOR", "STEADING_CONTEXT", "STEADING_LOG", "STEADING_PROJECT"]
         {
             command.env_remove(name);
@@ -91,6 +99,16 @@ impl TestDir {
         let said = CommandOutput::of(output);
         assert!(!said.err.contains("panicked"), "stead {words:?} panicked: {}", said.err);
         said
+    }
+
+    /// Runs a workflow with one job that has the given steps. `HOME` is a new directory, so the job
+    /// starts with an empty home even with `--host-env`.
+    pub fn run_with_new_home(&self, steps: &str, options: &[&str]) -> CommandOutput {
+        let head = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
+        self.write("p.yml", format!("{head}{steps}"));
+        let home = Self::empty();
+        let mut run = self.stead(&[&["run", "p.yml", "--verbose"], options].concat());
+        CommandOutput::of(run.env("HOME", home.path()).output().unwrap())
     }
 }
 
@@ -166,10 +184,11 @@ pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Comman
     CommandOutput { out: seen, ..CommandOutput::of(child.wait_with_output().unwrap()) }
 }
 
-/// Creates a temporary directory that jobs can see. Jobs have a private `/tmp` and `/var/tmp`, so
-/// the home directory is used if Cargo's target directory is under either path.
+/// Creates a temporary directory that the test shares with the jobs of `stead run`. Jobs have a
+/// private `/tmp` and private copies of the system directories, so the home directory is used if
+/// Cargo's target directory is in one of them.
 pub fn job_visible_dir() -> tempfile::TempDir {
     let built = std::fs::canonicalize(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let is_hidden = ["/tmp", "/var/tmp"].iter().any(|it| built.starts_with(it));
+    let is_hidden = ["/tmp", "/var", "/opt", "/usr"].iter().any(|it| built.starts_with(it));
     tempfile::tempdir_in(std::env::home_dir().filter(|_| is_hidden).unwrap_or(built)).unwrap()
 }
