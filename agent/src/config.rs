@@ -11,6 +11,7 @@ use crate::actions::fetch::ActionSettings;
 use crate::cluster::peers::PeerSettings;
 use crate::exec::limits;
 use crate::exec::uids;
+use crate::network::NetworkSetting;
 use crate::preemption::Preemption;
 use crate::telemetry::Health;
 
@@ -41,6 +42,7 @@ pub struct Config {
     /// Settings for blob transfers between agents. `None` disables such transfers.
     pub sharing: Option<PeerSettings>,
     pub user: RunAs,
+    pub isolation: IsolationSetting,
     /// Whether the directories of failed jobs are moved to `kept/` in the data directory instead of
     /// being deleted.
     pub keeps_failed: bool,
@@ -81,6 +83,16 @@ pub const LEAVE_WINDOW_MS_DEFAULT: u64 = 15_000;
 /// Lock file, relative to the data directory, that a running agent holds.
 pub(crate) const LOCK: &str = "work/LOCK";
 
+/// How jobs are separated from each other and from the machine.
+#[derive(Clone, Debug, Default)]
+pub struct IsolationSetting {
+    /// Whether each job gets its own processes, network and root, as far as the machine allows.
+    pub enabled: bool,
+    /// Directories of the machine that all jobs share.
+    pub mounts: Vec<PathBuf>,
+    pub network: NetworkSetting,
+}
+
 /// Whether jobs may use containers, and in which engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ContainersSetting {
@@ -91,6 +103,9 @@ pub enum ContainersSetting {
     /// Each job gets a private engine with the same permissions as its steps. Requires
     /// [`RunAs::PerSlotUid`].
     PrivateEngine,
+    /// Like [`Self::PrivateEngine`] once the agent has run a container. Until then, the agent runs
+    /// jobs without containers and reports no problem.
+    PrivateEngineIfAvailable,
 }
 
 /// Where the agent stores blobs.

@@ -3,11 +3,12 @@
 
 use std::ffi::OsString;
 use std::os::fd::RawFd;
+use std::path::Path;
 use std::process::ExitCode;
 
 use nix::libc::STDERR_FILENO;
 
-use crate::exec::supervisor;
+use crate::exec::{isolation, run_as, supervisor};
 use crate::{containers, github_runner_hooks, native_actions, sandbox};
 
 /// Runs the hidden subcommand named in `arguments`, if any, and returns its exit code. The first
@@ -21,13 +22,17 @@ pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
     if let Some(code) = github_runner_hooks::main(&name, &arguments) {
         return Some(code);
     }
+    if Path::new(&name).ends_with(isolation::sudo::NAME) {
+        return Some(isolation::sudo::main(arguments));
+    }
     let (first, rest) = arguments.split_first()?;
     if first == supervisor::SUB_COMMAND || first == containers::ENGINE_COMMAND {
         close_inherited();
     }
     Some(match first.to_str()? {
         supervisor::SUB_COMMAND => supervisor::main(rest),
-        supervisor::run_as::SUB_COMMAND => supervisor::run_as::main(rest),
+        isolation::SUB_COMMAND => isolation::main(rest),
+        run_as::SUB_COMMAND => run_as::main(rest),
         containers::OWNER_COMMAND => containers::owner_main(rest),
         containers::USER_COMMAND => containers::user_main(rest),
         containers::DOOR_COMMAND => containers::door_main(rest),

@@ -14,6 +14,7 @@ mod hidden_subcommands;
 pub mod logs;
 mod mask;
 mod native_actions;
+mod network;
 pub mod preemption;
 pub mod process;
 pub mod runner;
@@ -23,7 +24,7 @@ mod telemetry;
 mod util;
 
 pub use actions::fetch::{
-    ActionLibrary, ActionSettings, ActionSource, Commits, fetch_workflow, find_node,
+    ActionLibrary, ActionSettings, ActionSource, Commits, DefaultSources, fetch_workflow, find_node,
 };
 pub use actions::runtime_api::RuntimeApi;
 pub use cache_proxy::JobCacheProxy;
@@ -33,12 +34,16 @@ pub use cluster::connect::{Dial, connect, dial};
 pub use cluster::identity::{AgentRejected, identity, renew_identity_forever};
 pub use cluster::peers::PeerSettings;
 pub use cluster::{AnyCoordinator, Cluster};
-pub use config::{BlobsSetting, Config, ContainersSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs};
+pub use config::{
+    BlobsSetting, Config, ContainersSetting, IsolationSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs,
+};
 pub use containers::JobContainers;
-pub use exec::mount_namespace::View;
 pub use exec::workspace::{StepPaths, Workspace};
 pub use hidden_subcommands::hidden_main;
 pub use native_actions::deploy::registry::attach;
-pub use session::{check_unused, enter_script_path, run, run_until};
+pub use network::{JobNetwork, NetworkSetting};
+pub use session::{
+    IsolationReport, check_unused, enter_script_path, probe_isolation, run, run_until,
+};
 pub use telemetry::{Health, describe};
 pub use util::traversable_dirs::{closed_to_others, command_to_open};

@@ -1,10 +1,12 @@
 //! The environment in which a job's processes run: their supervisor process, resource limits, user
-//! IDs, mount namespace and workspace.
+//! IDs, namespaces and workspace.
 
+pub mod isolation;
 pub(crate) mod job_file_access;
 pub mod limits;
-pub(crate) mod mount_namespace;
 pub(crate) mod process_tree;
+pub(crate) mod run_as;
+mod spawn;
 pub mod supervisor;
 pub mod uids;
 pub(crate) mod workspace;

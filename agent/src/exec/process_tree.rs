@@ -36,8 +36,15 @@ pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
     found
 }
 
+/// Returns the descendants of this process, which is a supervisor, except for its job's `init`.
+pub(super) fn job_processes(init: Option<Pid>) -> Vec<Pid> {
+    let mut all = descendants(Pid::this());
+    all.retain(|pid| Some(*pid) != init);
+    all
+}
+
 /// Whether this process has no children.
-pub(crate) fn has_no_child() -> bool {
+fn has_no_child() -> bool {
     let any =
         WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
     waitid(Id::All, any) == Err(Errno::ECHILD)
@@ -125,7 +132,7 @@ fn children_by_scan(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-fn parent_of(pid: Pid) -> Option<Pid> {
+pub(crate) fn parent_of(pid: Pid) -> Option<Pid> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The format is `PID (NAME) STATE PARENT …`, where `NAME` may contain parentheses.
     let after_name = &stat[stat.rfind(')')? + 1..];

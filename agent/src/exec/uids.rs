@@ -19,7 +19,11 @@ const FIRST: u32 = 70_000;
 
 /// The first UID to allocate in a small user namespace, such as a pod's with 65,536 IDs. Allocation
 /// there stops below the range that contains [`OUTER_ID`], the sandboxes' UID.
-const FIRST_IN_SMALL_NAMESPACE: u32 = 60_000;
+pub(crate) const FIRST_IN_SMALL_NAMESPACE: u32 = 60_000;
+
+/// The owner of the directories that a job must not modify even with `sudo`. No job has this UID in
+/// its user namespace. It is in the range that is reserved for sandboxes.
+pub(crate) const KEEPER: u32 = OUTER_ID - 1;
 
 /// Number of UIDs per lock. This exceeds the number of slots of any agent.
 const RANGE: u32 = 1_000;

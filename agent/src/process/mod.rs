@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The environment variable that marks a process as belonging to this agent's data directory.
+/// GitHub's runner uses the same name for the same purpose.
+pub(crate) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
+
 /// A process to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
@@ -26,7 +30,7 @@ pub struct Command {
     /// The process is cancelled after this time. Time spent frozen by an expired lease does not
     /// count.
     pub timeout: Option<Duration>,
-    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount namespace.
+    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's namespaces.
     /// Used for processes that set up their own sandbox.
     pub outside: bool,
     /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
@@ -156,11 +160,14 @@ impl Exit {
 /// The memory limit that got a job's process killed. Displays as a message for the job's user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutOfMemory {
-    /// The limit of the job's own cgroup, or 0 if only the machine's memory limits the job.
+    /// The job's `resources.memory`, or 0 if only the machine's memory limits the job.
     JobLimit { limit_mib: u64 },
-    /// The limit that the agent shares with all its jobs. The job's usage is unknown if the kernel
-    /// killed the process.
+    /// The agent's memory, which is too small for the job even without other jobs. The job's usage
+    /// is unknown if the kernel killed the process.
     AgentLimit { limit_mib: u64, used_mib: Option<u64> },
+    /// The agent's memory, of which other jobs used a significant part. If the kernel killed the
+    /// process, the job's share is unknown and its usage is an estimate.
+    Evicted { limit_mib: u64, used_mib: u64, share_mib: Option<u64> },
 }
 
 impl fmt::Display for OutOfMemory {
@@ -173,6 +180,17 @@ impl fmt::Display for OutOfMemory {
                 "the job exceeded its limit of {limit_mib} MiB; raise the limit with \
                  `x-steading: {{resources: {{memory: …}}}}`"
             ),
+            Self::Evicted { limit_mib, used_mib, share_mib } => {
+                write!(f, "the agent's jobs together exhausted its {limit_mib} MiB, and ")?;
+                match share_mib {
+                    Some(share_mib) => write!(
+                        f,
+                        "this job was furthest over its share ({used_mib} MiB used, share \
+                         {share_mib} MiB)"
+                    ),
+                    None => f.write_str("the kernel killed a process of this job"),
+                }
+            }
             Self::AgentLimit { limit_mib, used_mib } => {
                 match used_mib {
                     Some(mib) => write!(f, "the job used {mib} MiB of the agent's")?,
@@ -232,6 +250,8 @@ pub enum SupervisorError {
     },
     #[error("cannot start `{program}`: {reason}")]
     NotStarted { program: String, reason: String },
+    #[error("{0}")]
+    NotIsolated(String),
     #[error("lost the connection to the supervisor process")]
     Gone(#[source] io::Error),
     #[error("unexpected message from the supervisor process: {what}")]

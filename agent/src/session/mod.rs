@@ -5,9 +5,9 @@ mod attempt;
 mod ephemeral_runner;
 mod evacuation;
 mod host;
+mod isolation;
 mod leases;
 mod offered_job;
-mod ports;
 mod slots;
 mod source_fetch;
 mod stream;
@@ -41,17 +41,19 @@ use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
 use crate::containers::{Containers, HostEngine};
 use crate::exec::limits::Limits;
 use crate::exec::workspace::Workspace;
+use crate::process::TRACKING_VARIABLE;
 use crate::util::backoff::{DISCONNECTED_WARN_AFTER, WARNING_INTERVAL};
 pub use attempt::failed_workspaces::enter_script_path;
-use attempt::mount_selection::ViewSupport;
-use attempt::warm_up_slot;
+use attempt::slot_setup::{keep_prepared, prepare_first_slot, warm_up};
 use evacuation::Evacuation;
 use host::capabilities::MissingCapabilities;
 use host::data_dir::DataDir;
 pub use host::data_dir::check_unused;
 use host::disk_monitor::DiskMonitor;
 use host::environment::{PATH_DEFAULT, inherited, install_sudo_stub};
-use host::orphans::{ProcessMatcher, TRACKING_VARIABLE};
+use host::orphans::ProcessMatcher;
+use isolation::Isolator;
+pub use isolation::{IsolationReport, probe_isolation};
 use leases::HeldLeases;
 use slots::Slots;
 use stream::{Closed, session};
@@ -91,13 +93,12 @@ struct Agent {
     slots: Slots,
     limits: Limits,
     missing: MissingCapabilities,
-    view_support: ViewSupport,
+    isolator: Isolator,
     progress: mpsc::Sender<(v1::Lease, v1::StepProgress)>,
     has_bash: bool,
     /// The environment that steps inherit, captured at startup.
     inherited: BTreeMap<String, String>,
     departure: Evacuation,
-    concurrent_jobs: ports::Company,
     disk_monitor: DiskMonitor,
     /// Cancelled once jobs may take slots. Until then the first slot is still being prepared, and a
     /// job that did not wait would have to set up a second one.
@@ -159,7 +160,7 @@ pub async fn run_until(
     let at_start = inherited(&config);
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
-        view_support: ViewSupport::default(),
+        isolator: Isolator::for_agent(&config),
         sudo_stub_dir: install_sudo_stub(&config)
             .context("cannot install the stub that blocks `sudo` in steps")?,
         has_bash: has_bash(),
@@ -186,7 +187,6 @@ pub async fn run_until(
         blobs,
         progress,
         departure: Evacuation::default(),
-        concurrent_jobs: ports::Company::default(),
         ready: CancellationToken::new(),
     });
     metrics::gauge!("steading_agent_slots").set(count);
@@ -213,10 +213,14 @@ pub async fn run_until(
     let ready = agent.ready.clone().drop_guard();
     if matches!(agent.config.user, RunAs::SelfInNewHome { .. }) {
         // A user is waiting for this agent's first job, so prepare a slot in advance.
-        attempts.spawn(Box::pin(warm_up_slot(Arc::clone(&agent), ready)));
+        attempts.spawn(Box::pin(warm_up(Arc::clone(&agent), ready)));
     } else {
         let prepare = async {
             agent.sweep_containers().await;
+            if agent.config.isolation.enabled {
+                prepare_first_slot(&agent, None).await;
+                agent.record_isolation();
+            }
             tokio::select! {
                 () = agent.wait_for_first_checks() => (),
                 never = &mut checks => match never {},
@@ -252,8 +256,9 @@ pub async fn run_until(
     let watch_engine = served.run_until_cancelled(Box::pin(agent.watch_engine()));
     let keep_warm = cluster.watch_leadership(served.clone());
     let checks = served.run_until_cancelled(checks);
-    let (ended, _, _, gone, _, _) =
-        tokio::join!(serve, depart, keep_warm, keep_room, watch_engine, checks);
+    let prepare = Box::pin(keep_prepared(&agent, &stop));
+    let (ended, _, _, gone, _, _, ()) =
+        tokio::join!(serve, depart, keep_warm, keep_room, watch_engine, checks, prepare);
     ended.and(gone.map_or(Ok(()), Err))
 }
 
@@ -383,12 +388,13 @@ impl Agent {
                 labels.push(own.to_owned());
             }
         }
+        let slots = if self.isolator.why_serial().is_some() { 1 } else { config.slots.max(1) };
         v1::RegisterRequest {
             name: config.name.clone(),
             pool: config.pool.clone(),
             spot: config.spot,
             labels: config.takes.labels(labels),
-            slots: config.slots.max(1).saturating_add(config.leases_ahead),
+            slots: slots.saturating_add(config.leases_ahead),
             cpu_milli: config.resources.cpu_milli,
             memory_mib: config.resources.memory_mib,
             properties: config.properties.clone().into_iter().collect(),
@@ -440,14 +446,24 @@ impl Agent {
         }
     }
 
-    /// Returns the base environment of every step.
-    fn environment(&self, workspace: &Workspace, slot: u32) -> BTreeMap<String, String> {
-        let mut environment = match self.config.user {
+    /// Returns the variables that steps inherit from the agent.
+    fn inherited_now(&self) -> BTreeMap<String, String> {
+        match self.config.user {
             // Recompute the environment, because the set of `PATH` directories that are safe for
             // job users can change.
             RunAs::PerSlotUid { .. } => inherited(&self.config),
             RunAs::SelfUser | RunAs::SelfInNewHome { .. } => self.inherited.clone(),
-        };
+        }
+    }
+
+    /// Returns the `PATH` that steps inherit from the agent.
+    fn step_path(&self) -> String {
+        self.inherited_now().remove("PATH").unwrap_or_default()
+    }
+
+    /// Returns the base environment of every step.
+    fn environment(&self, workspace: &Workspace, slot: u32) -> BTreeMap<String, String> {
+        let mut environment = self.inherited_now();
         if workspace.has_home() {
             let home = workspace.step_paths().home.to_string_lossy().into_owned();
             environment.insert("HOME".to_owned(), home);
@@ -479,8 +495,8 @@ impl Agent {
 }
 
 async fn init_limits(config: &Config) -> anyhow::Result<Limits> {
-    let (setting, program) = (config.limits, config.program.clone());
-    Ok(blocking(move || Limits::init(setting, &program)).await?)
+    let (setting, machine, program) = (config.limits, config.resources, config.program.clone());
+    Ok(blocking(move || Limits::init(setting, machine, &program)).await?)
 }
 
 fn open_actions(config: &Config, cluster: &Cluster) -> anyhow::Result<Actions> {

@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::isolation::Isolated;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::process::{Leftovers, SupervisorError};
@@ -17,6 +18,8 @@ use crate::sandbox::mounts::Changes;
 pub(super) struct Slot {
     pub(super) index: u32,
     supervisor: Option<Supervisor>,
+    /// The namespaces of the slot's current or next job, which belong to the supervisor.
+    pub(super) isolated: Option<Isolated>,
     /// The slot's directories, which are clean when a job gets the slot.
     pub(super) workspace: Option<Workspace>,
     /// True if no process of the job had access to the directories.
@@ -33,6 +36,7 @@ impl Slot {
         Self {
             index,
             supervisor: None,
+            isolated: None,
             workspace: None,
             untouched: false,
             had_mount_namespace: false,
@@ -60,22 +64,19 @@ impl Slot {
         Ok(self.supervisor.as_mut().expect("it was put there"))
     }
 
-    /// Whether the slot's supervisor has entered a user namespace. See [`Supervisor::is_bound`].
-    pub(super) fn is_bound(&self) -> bool {
-        self.supervisor.as_ref().is_some_and(Supervisor::is_bound)
-    }
-
     /// Kills what the job left running; see [`Supervisor::end_job`].
     pub(super) async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
         let Some(supervisor) = &mut self.supervisor else { return Ok(Leftovers::default()) };
         let unseen = !supervisor.has_accessed_workspace();
         let left = supervisor.end_job().await?;
+        self.isolated = None;
         self.untouched = unseen;
         Ok(left)
     }
 
     /// Stops the slot's supervisor and all its processes.
     pub(super) async fn discard(&mut self) {
+        self.isolated = None;
         if let Some(supervisor) = self.supervisor.take()
             && let Err(error) = supervisor.stop().await
         {
@@ -129,15 +130,18 @@ impl Slots {
 
     /// Waits for a free slot. Returns `None` if all slots have been retired.
     pub(super) async fn take(&self) -> Option<SlotGuard<'_>> {
-        let permit = self.permits.acquire().await.ok()?;
-        let slot = self.state.lock().free.pop().expect("there are as many places as permits");
-        Some(SlotGuard {
-            slots: self,
-            slot: Some(slot),
-            clean: false,
-            retired: false,
-            permit: Some(permit),
-        })
+        Some(self.take_with(self.permits.acquire().await.ok()?))
+    }
+
+    /// Returns the slot that the next job would get, if one is free.
+    pub(super) fn try_take(&self) -> Option<SlotGuard<'_>> {
+        Some(self.take_with(self.permits.try_acquire().ok()?))
+    }
+
+    fn take_with<'a>(&'a self, permit: SemaphorePermit<'a>) -> SlotGuard<'a> {
+        let slot = self.state.lock().free.pop().expect("there are as many slots as permits");
+        let permit = Some(permit);
+        SlotGuard { slots: self, slot: Some(slot), clean: false, retired: false, permit }
     }
 
     /// Takes the slots retired since the last call. They may still have running processes.

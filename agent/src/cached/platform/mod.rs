@@ -281,11 +281,6 @@ impl Platform {
         &self.dir
     }
 
-    /// Where it is noted that the kernel lets jobs have something of their own.
-    pub(crate) fn view_file(&self, what: &str) -> PathBuf {
-        self.dir.join(format!("view-{}.json", what.replace([' ', '/'], "-")))
-    }
-
     /// Something ran that may have changed the machine: look again. Never waits.
     pub fn distrust(&self) {
         self.is_doubted.store(true, Ordering::SeqCst);

@@ -5,7 +5,7 @@
 //! freezes them until the agent sends a new deadline. The processes therefore never run without a
 //! valid lease, whatever happens to the agent.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, PipeReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -18,15 +18,16 @@ use nix::unistd::{Pid, dup2_stdin, dup2_stdout};
 use steading_model::limits::FROZEN_MS_MAX;
 
 use super::output_order::{PendingFlush, read_both};
-use super::process_setup::{Inherited, OOM_SCORE_FILE, Options, set_up_process};
+use super::process_setup::{Inherited, Options, set_up_process};
 use super::protocol::{
     CommandId, FrameBuffer, NotStarted, OUTPUT_FRAME_BYTES_MAX, Report, Request,
 };
 use super::reaper::Reaper;
 use super::running_command::RunningCommand;
-use super::syscalls::{PipeRead, Reaped, read_some, reap_one, set_nonblocking, spawn};
-use crate::exec::mount_namespace::Namespaces;
-use crate::exec::process_tree::{descendants, signal_all, stop_all};
+use super::syscalls::{PipeRead, read_some, set_nonblocking, streams_for, with_processes};
+use crate::exec::isolation::{InitProcess, RemoteChild, Spec};
+use crate::exec::process_tree::{descendants, job_processes, signal_all, stop_all};
+use crate::exec::spawn::{OomScore, Reaped, reap_one, spawn};
 use crate::process::{Command, Exit, Leftovers};
 use crate::util::clock::boottime_ms;
 
@@ -41,11 +42,6 @@ const FINAL_READ_BYTES_MAX: usize = 1 << 20;
 /// Maximum poll timeout while a timer is pending, in milliseconds. Deadlines use a clock that keeps
 /// running during system suspend and `poll` does not, so a long poll could overshoot them.
 const DEADLINE_POLL_MS_MAX: u64 = 500;
-
-/// How far the `oom_score_adj` of job processes is above the supervisor's, so that the kernel kills
-/// them first. The value is relative, because the kubelet may give the agent a high score.
-const OOM_SCORE_INCREASE: i32 = 500;
-const OOM_SCORE_MAX: i32 = 1_000;
 
 /// Runs the supervisor until the agent closes its pipe.
 pub(super) fn main(options: &Options) -> ExitCode {
@@ -85,10 +81,11 @@ struct EventLoop {
     deadline_ms: Option<u64>,
     frozen_since_ms: Option<u64>,
     /// The supervisor's own `oom_score_adj`, if it shares a cgroup with its jobs.
-    oom_score: Option<i32>,
+    oom_score: Option<OomScore>,
     /// The process limit from [`Options`].
     processes: Option<u64>,
-    namespaces: Namespaces,
+    /// The job's init process, if the job has namespaces.
+    init: Option<InitProcess>,
     reaper: Reaper,
     /// The inheritable process settings at startup.
     inherited: Inherited,
@@ -121,7 +118,7 @@ impl EventLoop {
             frozen_since_ms: None,
             oom_score,
             processes: options.processes,
-            namespaces: Namespaces::default(),
+            init: None,
             reaper: Reaper::new(options.user),
             inherited: Inherited::now(),
         })
@@ -164,6 +161,9 @@ impl EventLoop {
         fds.extend(pipes.map(|(_, pipe)| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)));
         let first_stray = fds.len();
         fds.extend(self.strays.iter().map(|pipe| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)));
+        let first_remote = fds.len();
+        let remotes = self.running.iter().filter_map(|running| running.remote.as_ref());
+        fds.extend(remotes.map(|remote| PollFd::new(remote.as_fd(), PollFlags::POLLIN)));
         match poll(&mut fds, timeout) {
             Ok(_) | Err(Errno::EINTR) => (),
             Err(error) => return Err(error.into()),
@@ -174,16 +174,14 @@ impl EventLoop {
             agent_gone: fds[2].revents().is_some_and(|flags| flags.contains(PollFlags::POLLERR)),
             requests: any(&fds[0]),
             output: reads_on || fds[first_pipe..first_stray].iter().any(any),
-            strays: fds[first_stray..].iter().any(any),
+            strays: fds[first_stray..first_remote].iter().any(any),
         })
     }
 
-    fn next_wake_ms(&mut self) -> PollTimeout {
+    fn next_wake_ms(&self) -> PollTimeout {
         let now = boottime_ms();
-        let kept = self.namespaces.drop_expired();
         let mut wake: Option<u64> = None;
         let mut at = |when: Option<u64>| wake = wake.into_iter().chain(when).min();
-        at(kept.map(|left| now + left.as_millis() as u64 + 1));
         match self.frozen_since_ms {
             Some(since) => at(Some(since + FROZEN_MS_MAX)),
             None => {
@@ -225,9 +223,8 @@ impl EventLoop {
             Request::Run(line, command) if self.frozen_since_ms.is_some() => {
                 self.waiting.push((line, command));
             }
-            Request::Run(line, command) => self.start(line, &command)?,
-            Request::SetView(view) => self.namespaces.set_view(view),
-            Request::EnterView => self.namespaces.enter()?,
+            Request::Run(line, command) => self.start(line, &command),
+            Request::Isolate(spec) => self.isolate(*spec),
             Request::Cancel(line) => self.cancel(|of| of == line),
             Request::CancelForShutdown => {
                 self.shutting_down = true;
@@ -236,22 +233,27 @@ impl EventLoop {
             Request::Deadline(0) => {
                 self.shutting_down = false;
                 self.deadline_ms = None;
-                self.thaw()?;
+                self.thaw();
             }
             Request::Deadline(at_ms) => {
                 // Never move the deadline earlier, because renewals can arrive out of order.
                 let at_ms = self.deadline_ms.map_or(at_ms, |old| old.max(at_ms));
                 self.deadline_ms = Some(at_ms);
                 if at_ms > boottime_ms() {
-                    self.thaw()?;
+                    self.thaw();
                 }
             }
-            Request::EndJobSilently => self.reset_job_state()?,
+            Request::EndJobSilently => {
+                self.kill_all();
+                self.reset_job_state();
+            }
             Request::EndJob => {
                 let left = self.kill_all();
                 let left = Leftovers { changed: self.inherited.has_changed(), ..left };
-                self.reset_job_state()?;
                 self.report(&Report::JobEnded(left));
+                // Do not keep the agent waiting while the job's root is deleted.
+                self.write_reports()?;
+                self.reset_job_state();
             }
             Request::Fence => self.fence(),
         }
@@ -259,37 +261,35 @@ impl EventLoop {
     }
 
     /// Resets the per-job state once all of the job's processes are gone.
-    fn reset_job_state(&mut self) -> io::Result<()> {
+    fn reset_job_state(&mut self) {
         self.strays.clear();
         self.shutting_down = false;
         self.deadline_ms = None;
         self.frozen_since_ms = None;
-        self.namespaces.leave()
+        self.init = None;
     }
 
-    fn start(&mut self, line: CommandId, command: &Command) -> io::Result<()> {
-        if !command.outside {
-            self.namespaces.enter()?;
-        }
-        // Set the score before spawning, so that the child inherits it. Setting it afterwards could
-        // miss the child's own children.
-        if let Some(own) = self.oom_score {
-            let score = (own.max(0) + OOM_SCORE_INCREASE).min(OOM_SCORE_MAX);
-            let _ = fs::write(OOM_SCORE_FILE, score.to_string());
-        }
-        let earlier = descendants(Pid::this());
-        let processes = self.processes;
-        let spawned = match command.outside {
-            true => self.namespaces.outside(|| spawn(command, processes))?,
-            false => spawn(command, processes),
+    fn init_pid(&self) -> Option<Pid> {
+        self.init.as_ref().map(InitProcess::pid)
+    }
+
+    fn isolate(&mut self, spec: Spec) {
+        let outcome = match InitProcess::start(spec, self.processes, self.oom_score.is_some()) {
+            Ok((init, started)) => {
+                self.init = Some(init);
+                Ok(started)
+            }
+            Err(error) => {
+                self.kill_all();
+                Err(error.to_string())
+            }
         };
-        if let Some(own) = self.oom_score {
-            let _ = fs::write(OOM_SCORE_FILE, own.to_string());
-        }
-        match spawned {
-            Ok(spawned) => {
-                let timeout_ms = command.timeout.map(|timeout| timeout.as_millis() as u64);
-                let mut new = RunningCommand::new(line, spawned, earlier, timeout_ms);
+        self.report(&Report::Isolated(outcome));
+    }
+
+    fn start(&mut self, line: CommandId, command: &Command) {
+        match self.spawn(line, command) {
+            Ok(mut new) => {
                 self.running.iter_mut().for_each(|other| other.mark_concurrent(&mut new));
                 self.running.push(new);
             }
@@ -299,7 +299,22 @@ impl EventLoop {
                 self.report(&Report::NotStarted(line, NotStarted { program, reason }));
             }
         }
-        Ok(())
+    }
+
+    fn spawn(&self, line: CommandId, command: &Command) -> io::Result<RunningCommand> {
+        let earlier = (self.init_pid(), job_processes(self.init_pid()));
+        let (streams, pipes) = streams_for(command)?;
+        let child = match self.init.as_ref().filter(|_| !command.outside) {
+            Some(init) => init.spawn(command, &streams).map(|(pid, remote)| (pid, Some(remote)))?,
+            None => {
+                // The limit does not apply to sandboxes, whose processes run as a different user.
+                let processes = self.processes.filter(|_| command.user.is_some());
+                let start = || with_processes(processes, || spawn(command, streams));
+                (OomScore::raised(self.oom_score.as_ref(), start)?, None)
+            }
+        };
+        let timeout_ms = command.timeout.map(|timeout| timeout.as_millis() as u64);
+        Ok(RunningCommand::new(line, child, pipes, earlier, timeout_ms))
     }
 
     fn cancel(&mut self, is_meant: impl Fn(CommandId) -> bool) {
@@ -329,10 +344,12 @@ impl EventLoop {
 
     /// Kills the whole process tree, and reports the exit of each running command.
     fn kill_all(&mut self) -> Leftovers {
-        let own: Vec<Pid> = self.running.iter().filter_map(RunningCommand::pid).collect();
+        let commands = self.running.iter().filter_map(RunningCommand::pid);
+        let own: Vec<Pid> = commands.chain(self.init_pid()).collect();
         let (left, ended) = self.reaper.kill_descendants(&own);
         self.strays.clear();
         ended.into_iter().for_each(|status| self.ended(status));
+        self.reap();
         self.report_exits(|running| running.pid().is_none());
         left
     }
@@ -342,18 +359,15 @@ impl EventLoop {
         ended.into_iter().for_each(|running| running.ended(status));
     }
 
-    fn thaw(&mut self) -> io::Result<()> {
-        let Some(since) = self.frozen_since_ms.take() else {
-            return Ok(());
-        };
+    fn thaw(&mut self) {
+        let Some(since) = self.frozen_since_ms.take() else { return };
         signal_all(&descendants(Pid::this()), Signal::SIGCONT);
         let lost_ms = boottime_ms().saturating_sub(since);
         self.running.iter_mut().for_each(|running| running.postpone_timers(lost_ms));
         self.report(&Report::Thawed);
         for (line, command) in std::mem::take(&mut self.waiting) {
-            self.start(line, &command)?;
+            self.start(line, &command);
         }
-        Ok(())
     }
 
     /// Handles expired timers: the lease deadline, the limit on frozen time, and command timeouts.
@@ -383,6 +397,11 @@ impl EventLoop {
         while self.children.read(&mut wakes).is_ok_and(|len| len > 0) {}
         while let Some(status) = reap_one() {
             self.ended(status);
+        }
+        for running in &mut self.running {
+            if let Some(status) = running.remote.as_ref().and_then(RemoteChild::try_wait) {
+                running.ended(status);
+            }
         }
     }
 
@@ -420,7 +439,7 @@ impl EventLoop {
                 self.strays.push(pipe);
             }
         }
-        if self.reaper.has_nothing() && !self.inherited.has_changed() {
+        if self.reaper.has_nothing(self.init_pid()) && !self.inherited.has_changed() {
             self.report(&Report::NothingLeft(line));
         }
         self.report(&Report::Exited(line, running.exit));

@@ -12,7 +12,6 @@ mod process_setup;
 mod protocol;
 mod reaper;
 mod report_router;
-pub(crate) mod run_as;
 mod running_command;
 mod stderr_log;
 mod syscalls;
@@ -22,7 +21,6 @@ use std::io;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use nix::unistd::geteuid;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::time::Instant;
@@ -33,10 +31,10 @@ pub use lease_handle::LeaseHandle;
 use protocol::{Report, Request};
 use report_router::ReportReceiver;
 
+use crate::exec::isolation::{Namespaces, Spec};
 pub use crate::exec::limits::SUB_COMMAND;
-use crate::exec::limits::{Confinement, GROUP_FLAG, GuardedSlot, SlotCgroup, Watch};
-use crate::exec::mount_namespace::{self, View};
-use crate::process::{Command, Exit, Leftovers, OutOfMemory, OutputSink, SupervisorError};
+use crate::exec::limits::{Confinement, GROUP_FLAG, GuardedSlot, KillDetector, SlotCgroup, Watch};
+use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
 use crate::util::clock::sleep_until;
 
 /// Supervisor flag that keeps child processes from gaining privileges, for example through set-uid
@@ -53,10 +51,6 @@ const PROCESSES_FLAG: &str = "--processes=";
 const OPEN_LINE_WAIT: Duration = Duration::from_millis(250);
 /// Supervisor flag that names the UID dedicated to the supervisor's jobs.
 const USER_FLAG: &str = "--user=";
-
-/// Supervisor flag that takes a [`View`] as JSON. The process only tests whether it can create a
-/// mount namespace with those mounts, and exits.
-const TRY_FLAG: &str = "--try=";
 
 /// Timeout for the supervisor to end a job or to exit, in milliseconds. It exceeds the supervisor's
 /// own wait for killed processes, even on a stalled machine. A supervisor that takes longer has
@@ -82,32 +76,9 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
             options.processes = number.parse().ok();
         } else if let Some(number) = argument.strip_prefix(USER_FLAG) {
             options.user = number.parse().ok();
-        } else if let Some(json) = argument.strip_prefix(TRY_FLAG) {
-            return mount_namespace::probe(json);
         }
     }
     event_loop::main(&options)
-}
-
-/// Tests in a child process whether this machine can create a mount namespace with the mounts in
-/// `view`. This function blocks.
-///
-/// # Errors
-///
-/// A message for the user that explains the failure.
-pub(crate) fn probe_view(program: &[String], view: &View) -> Result<(), String> {
-    let (name, arguments) = program.split_first().ok_or("no program to run the check with")?;
-    let json = serde_json::to_string(view).map_err(|error| error.to_string())?;
-    let tried = std::process::Command::new(name)
-        .args(arguments)
-        .args([SUB_COMMAND.to_owned(), format!("{TRY_FLAG}{json}")])
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| format!("`{name}`: {error}"))?;
-    match tried.status.success() {
-        true => Ok(()),
-        false => Err(String::from_utf8_lossy(&tried.stderr).trim().to_owned()),
-    }
 }
 
 /// The stream on which a supervisor receives requests.
@@ -126,21 +97,17 @@ pub struct Supervisor {
     id: Option<u32>,
     lease: LeaseHandle,
     reports: ReportReceiver,
-    /// Whether a process has been started since the last job ended.
+    /// Whether a process, which may be the job's init, has been started since the last job ended.
     ran: bool,
-    /// The mounts for the job's mount namespace. With `None`, the job uses the machine's file
-    /// system unchanged.
-    view: Option<View>,
     /// Whether a process of the job had access to the job's directories.
     accessed_workspace: bool,
-    bound: bool,
     /// Whether no processes remained when the last command exited.
     is_empty: bool,
     /// Whether other handles may run commands for the job; see [`Supervisor::concurrent_handle`].
     is_shared: bool,
     /// The cgroup of the supervised processes.
     group: Option<SlotCgroup>,
-    /// Set if the supervised processes share the agent's memory limit.
+    /// Set if the memory guard watches the supervised processes.
     guarded: Option<GuardedSlot>,
     /// Set from a job's first command until the job ends, if the memory guard runs.
     watch: Option<Watch>,
@@ -203,9 +170,7 @@ impl Supervisor {
             lease,
             reports: ReportReceiver::new(reports),
             ran: false,
-            view: None,
             accessed_workspace: false,
-            bound: false,
             is_empty: false,
             is_shared: false,
             group: None,
@@ -228,9 +193,9 @@ impl Supervisor {
         let ear = self.reports.for_new_command();
         self.is_shared = true;
         self.watch_memory();
-        self.mark_workspace_accessed();
-        let order = self.view_request();
-        self.lease.send_encoded(&order).await?;
+        (self.ran, self.accessed_workspace) = (true, true);
+        // Deliver the lease deadline before the other handle's first command.
+        self.lease.send_encoded(&[]).await?;
         Ok(Self {
             process: None,
             _stderr: None,
@@ -238,9 +203,7 @@ impl Supervisor {
             lease: self.lease.clone(),
             reports: ear,
             ran: true,
-            view: None,
             accessed_workspace: true,
-            bound: self.bound,
             is_empty: false,
             is_shared: true,
             group: self.group.clone(),
@@ -257,38 +220,28 @@ impl Supervisor {
         }
     }
 
-    /// Records that the job's processes have access to its directories.
-    fn mark_workspace_accessed(&mut self) {
-        self.accessed_workspace = true;
-        self.bound |= self.view.is_some() && !geteuid().is_root();
-    }
-
-    /// Returns the encoded request that configures the job's mount namespace, if this is the job's
-    /// first command.
-    fn view_request(&mut self) -> Vec<u8> {
-        let is_first = !std::mem::replace(&mut self.ran, true);
-        let view = self.view.as_ref().filter(|_| is_first);
-        view.map(|view| Request::SetView(view.clone()).encode()).unwrap_or_default()
-    }
-
     /// Waits until the supervisor has processed all earlier requests.
     pub(crate) async fn sync(&mut self) -> Result<(), SupervisorError> {
         self.ran = true;
         self.end_job().await.map(drop)
     }
 
-    /// Creates the mounts in `view` ahead of time, so that the next job with the same mounts can
-    /// reuse them.
+    /// Creates namespaces in which all commands run until [`Self::end_job`]. Call this before the
+    /// job's first command.
     ///
     /// # Errors
     ///
-    /// The mounts cannot be created. The supervisor is then unusable.
-    pub async fn prepare_view(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
-        self.set_view(view);
-        self.mark_workspace_accessed();
-        let orders = [self.view_request(), Request::EnterView.encode()].concat();
-        self.lease.send_encoded(&orders).await?;
-        self.sync().await
+    /// [`SupervisorError::NotIsolated`] if the kernel refuses, after which the supervisor is still
+    /// usable.
+    pub async fn isolate(&mut self, spec: Spec) -> Result<Namespaces, SupervisorError> {
+        self.lease.send(&Request::Isolate(Box::new(spec.clone()))).await?;
+        let report = tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.reports.next());
+        let started = match report.await.map_err(io::Error::from)?? {
+            Report::Isolated(outcome) => outcome.map_err(SupervisorError::NotIsolated)?,
+            _ => return Err(protocol_error("another report instead of the job's namespaces")),
+        };
+        (self.ran, self.is_empty) = (true, true);
+        Ok(Namespaces::open(&spec, started.init, started.overlays)?)
     }
 
     /// Returns a handle for updating the lease while a command runs.
@@ -301,23 +254,10 @@ impl Supervisor {
         self.id
     }
 
-    /// Sets the mounts for the next job's mount namespace. They are created when the job starts its
-    /// first process. With `None`, the job uses the machine's file system unchanged.
-    pub fn set_view(&mut self, view: Option<View>) {
-        self.view = view;
-    }
-
     /// Whether a process of the job had access to the job's directories. Sandboxed processes do not
     /// count.
     pub fn has_accessed_workspace(&self) -> bool {
         self.accessed_workspace
-    }
-
-    /// Whether the supervisor has entered a user namespace, which it cannot leave. Set-uid binaries
-    /// do not work there, so a job that runs in the machine's own namespaces needs a new
-    /// supervisor.
-    pub fn is_bound(&self) -> bool {
-        self.bound
     }
 
     /// Whether the job is known to have no remaining processes on this machine.
@@ -357,12 +297,9 @@ impl Supervisor {
             let reason = "its arguments and environment are too large".to_owned();
             return Err(SupervisorError::NotStarted { program, reason });
         }
-        if sees {
-            self.mark_workspace_accessed();
-        }
-        let order = [self.view_request(), order].concat();
-        let kills = self.group.as_ref().map_or(0, SlotCgroup::oom_kills);
-        let shared_kills = self.guarded.as_ref().map(GuardedSlot::kill_counts);
+        self.accessed_workspace |= sees;
+        self.ran = true;
+        let kills = KillDetector::new(self.group.as_ref(), self.guarded.as_ref());
         self.watch_memory();
         let refused = self.group.as_ref().map_or(0, SlotCgroup::refused_processes);
         self.lease.send_encoded(&order).await?;
@@ -407,19 +344,8 @@ impl Supervisor {
                 Report::NothingLeft(_) => self.is_empty = true,
                 Report::Exited(_, exit) => {
                     output.flush();
-                    // If other commands ran concurrently, the OOM killer may have killed one of
-                    // their processes instead of this command's.
                     let is_alone = was_alone && ear.is_alone();
-                    let is_killed = exit.signal == Some(9) || exit.code == Some(137);
-                    let group = self.group.as_ref().filter(|_| is_alone || is_killed);
-                    let group = group.filter(|group| group.oom_kills() > kills);
-                    let own = group.map(|it| OutOfMemory::JobLimit { limit_mib: it.memory_mib() });
-                    let out_of_memory = own.or_else(|| {
-                        let (guarded, before) = self.guarded.as_ref().zip(shared_kills)?;
-                        // The kernel counts the kills of all jobs together.
-                        let by_kernel = || is_killed.then(|| guarded.kernel_kill_since(before))?;
-                        guarded.guard_kill_since(before).or_else(by_kernel)
-                    });
+                    let out_of_memory = kills.finish(&exit, is_alone);
                     let group = self.group.as_ref().filter(|_| is_alone);
                     let group = group.filter(|group| group.refused_processes() > refused);
                     let out_of_processes = group.map(SlotCgroup::processes);
@@ -429,7 +355,7 @@ impl Supervisor {
                     let protocol::NotStarted { program, reason } = why;
                     return Err(SupervisorError::NotStarted { program, reason });
                 }
-                Report::JobEnded(_) | Report::Frozen | Report::Thawed => {
+                Report::JobEnded(_) | Report::Isolated(_) | Report::Frozen | Report::Thawed => {
                     return Err(protocol_error("a job-level report while a command was running"));
                 }
             }
@@ -442,7 +368,7 @@ impl Supervisor {
     ///
     /// The supervisor has exited or does not respond. Some processes may then survive.
     pub async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
-        (self.view, self.accessed_workspace) = (None, false);
+        self.accessed_workspace = false;
         // The job's remaining processes count toward its memory until they are gone.
         let _watch = self.watch.take();
         if !self.ran {

@@ -18,8 +18,7 @@ use nix::unistd::Pid;
 use signal_hook::consts::{FORBIDDEN, SIGCHLD};
 
 use super::syscalls::{allow_open_files, limit};
-
-pub(super) const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
+use crate::exec::spawn::OomScore;
 
 /// The umask of all steps. It matches GitHub's runners, regardless of the agent's own umask.
 const UMASK: u32 = 0o022;
@@ -96,7 +95,7 @@ impl Settings {
 
 /// Sets this process up as a supervisor. Returns a socket that becomes readable when a child exits,
 /// and the process's `oom_score_adj` if it shares a cgroup with its jobs.
-pub(super) fn set_up_process(options: &Options) -> io::Result<(UnixStream, Option<i32>)> {
+pub(super) fn set_up_process(options: &Options) -> io::Result<(UnixStream, Option<OomScore>)> {
     for path in &options.groups {
         fs::write(path, "0").map_err(|error| {
             io::Error::new(
@@ -115,8 +114,7 @@ pub(super) fn set_up_process(options: &Options) -> io::Result<(UnixStream, Optio
     // address randomization.
     let _ = personality::set(Persona::empty());
     let shares = options.shares_memory || !options.groups.is_empty();
-    let oom_score = shares.then(|| fs::read_to_string(OOM_SCORE_FILE).ok()).flatten();
-    let oom_score = oom_score.and_then(|text| text.trim().parse().ok());
+    let oom_score = shares.then(OomScore::open).flatten();
     // Start a new session, so that terminal signals reach only the agent and steps cannot read from
     // the terminal.
     let _ = nix::unistd::setsid();

@@ -8,7 +8,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::exec::mount_namespace::View;
+use crate::exec::isolation::{Spec, Started};
 use crate::process::{Command, Exit, Leftovers, Stream};
 
 /// Maximum frame size, in bytes. It covers the kernel's 2 MiB limit on arguments and environment,
@@ -33,10 +33,8 @@ pub(crate) enum Request {
     /// Sets the lease deadline, in milliseconds on `CLOCK_BOOTTIME`. Zero means that there is no
     /// lease.
     Deadline(u64),
-    /// Sets the mounts for the job's mount namespace. It must precede the job's first command.
-    SetView(View),
-    /// Creates the job's mount namespace immediately instead of with the first command.
-    EnterView,
+    /// Creates the namespaces in which the job's commands will run.
+    Isolate(Box<Spec>),
     /// Kills the job's remaining processes.
     EndJob,
     /// Ends the job without a response. Used after [`Report::NothingLeft`].
@@ -62,6 +60,8 @@ pub(crate) enum Report {
     NotStarted(CommandId, NotStarted),
     /// The job's processes are gone, except for the listed survivors.
     JobEnded(Leftovers),
+    /// The response to [`Request::Isolate`].
+    Isolated(Result<Started, String>),
     Frozen,
     Thawed,
 }
@@ -82,9 +82,8 @@ impl Request {
             Self::EndJob => frame(4, &[]),
             Self::Fence => frame(5, &[]),
             Self::CancelForShutdown => frame(6, &[]),
-            Self::SetView(view) => frame(7, &json(view)),
-            Self::EnterView => frame(8, &[]),
             Self::EndJobSilently => frame(9, &[]),
+            Self::Isolate(spec) => frame(10, &json(spec)),
         }
     }
 
@@ -101,9 +100,8 @@ impl Request {
             4 => Ok(Self::EndJob),
             5 => Ok(Self::Fence),
             6 => Ok(Self::CancelForShutdown),
-            7 => Ok(Self::SetView(serde_json::from_slice(payload)?)),
-            8 => Ok(Self::EnterView),
             9 => Ok(Self::EndJobSilently),
+            10 => Ok(Self::Isolate(serde_json::from_slice(payload)?)),
             _ => Err(invalid("request type")),
         }
     }
@@ -118,7 +116,7 @@ impl Report {
             | Self::NothingLeft(line)
             | Self::Exited(line, _)
             | Self::NotStarted(line, _) => Some(*line),
-            Self::JobEnded(_) | Self::Frozen | Self::Thawed => None,
+            Self::JobEnded(_) | Self::Isolated(_) | Self::Frozen | Self::Thawed => None,
         }
     }
 
@@ -133,6 +131,7 @@ impl Report {
             Self::JobEnded(left) => frame(4, &json(left)),
             Self::Frozen => frame(5, &[]),
             Self::Thawed => frame(6, &[]),
+            Self::Isolated(outcome) => frame(10, &json(outcome)),
         }
     }
 
@@ -149,6 +148,7 @@ impl Report {
             4 => Ok(Self::JobEnded(serde_json::from_slice(payload)?)),
             5 => Ok(Self::Frozen),
             6 => Ok(Self::Thawed),
+            10 => Ok(Self::Isolated(serde_json::from_slice(payload)?)),
             _ => Err(invalid("report type")),
         }
     }
@@ -232,8 +232,7 @@ mod tests {
             Request::Run(2, Command { argv: vec!["true".into()], ..Command::default() }),
             Request::Cancel(2),
             Request::Deadline(7),
-            Request::SetView(View::default()),
-            Request::EnterView,
+            Request::Isolate(Box::default()),
             Request::EndJob,
             Request::EndJobSilently,
             Request::Fence,

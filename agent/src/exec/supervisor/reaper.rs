@@ -1,14 +1,16 @@
 //! Kills a job's processes, and tracks those that cannot be killed.
 
 use std::fs;
+use std::os::fd::AsFd as _;
 
 use nix::errno::Errno;
-use nix::poll::{PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid, geteuid, setresuid};
+use rustix::process::{PidfdFlags, pidfd_open};
 
-use super::syscalls::{Reaped, reap_one};
-use crate::exec::process_tree::{descendants, has_ended, has_no_child};
+use crate::exec::process_tree::{descendants, has_ended, job_processes};
+use crate::exec::spawn::{Reaped, reap_one};
 use crate::process::Leftovers;
 use crate::util::clock::boottime_ms;
 
@@ -41,11 +43,11 @@ impl Reaper {
 
     /// Whether there is certainly nothing to kill. A dedicated user may have processes outside the
     /// supervisor's tree.
-    pub(super) fn has_nothing(&self) -> bool {
-        self.user.is_none() && has_no_child()
+    pub(super) fn has_nothing(&self, init: Option<Pid>) -> bool {
+        self.user.is_none() && job_processes(init).is_empty()
     }
 
-    /// Kills all descendants and waits for them to exit. `own` lists the processes of the running
+    /// Kills all descendants and waits for them to exit. `own` lists the job's init and the running
     /// commands. Returns the other processes as leftovers, and the exit statuses of `own`.
     pub(super) fn kill_descendants(&mut self, own: &[Pid]) -> (Leftovers, Vec<Reaped>) {
         let give_up_at_ms = boottime_ms() + KILL_WAIT_MS_MAX;
@@ -75,7 +77,7 @@ impl Reaper {
                     self.give_up(&tree, &mut left);
                     break;
                 }
-                let _ = poll(&mut [], PollTimeout::from(REAP_POLL_MS));
+                wait_briefly(tree.iter().copied().find(|pid| !stays(pid)));
             } else if !told.is_empty() {
                 // The job forks faster than the tree can be scanned.
                 self.kill_user_processes();
@@ -112,6 +114,14 @@ impl Reaper {
         }
         setresuid(root, root, root).expect("the saved id may always be taken back");
     }
+}
+
+/// Waits for one polling interval, or until `pid` has exited.
+fn wait_briefly(pid: Option<Pid>) {
+    let pid = pid.and_then(|pid| rustix::process::Pid::from_raw(pid.as_raw()));
+    let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let exit = process.iter().map(|process| PollFd::new(process.as_fd(), PollFlags::POLLIN));
+    let _ = poll(&mut Vec::from_iter(exit), PollTimeout::from(REAP_POLL_MS));
 }
 
 /// Sends SIGKILL to `pids`. Returns the processes that the supervisor may not signal, because a

@@ -15,12 +15,13 @@ use std::io::PipeReader;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getpgid};
-use rustix::process::WaitStatus;
 use steading_model::limits::{INTERRUPT_GRACE_MS, KILL_GRACE_MS, TERM_GRACE_MS};
 
 use super::output_order::PendingFlush;
 use super::protocol::CommandId;
-use crate::exec::process_tree::{descendants, signal_all};
+use crate::exec::isolation::RemoteChild;
+use crate::exec::process_tree::{descendants, job_processes, signal_all};
+use crate::exec::spawn::Status;
 use crate::process::{Exit, Stream};
 use crate::util::clock::boottime_ms;
 
@@ -35,6 +36,10 @@ const KILL_AGAIN_MS: u64 = 50;
 pub(super) struct RunningCommand {
     pub(super) command_id: CommandId,
     pid: Pid,
+    /// The source of the exit status, if the job's init process started the command.
+    pub(super) remote: Option<RemoteChild>,
+    /// The job's init process, which belongs to no command.
+    init: Option<Pid>,
     /// The output pipes that are still open.
     pub(super) pipes: Vec<(Stream, PipeReader)>,
     pub(super) pending_flush: PendingFlush,
@@ -60,17 +65,19 @@ struct Stop {
 }
 
 impl RunningCommand {
-    /// Tracks a newly spawned command. `earlier` lists the supervisor's descendants from before the
-    /// spawn.
+    /// Tracks a newly spawned command. `earlier` lists the job's processes from before the spawn.
     pub(super) fn new(
         line: CommandId,
-        (pid, pipes): (Pid, Vec<(Stream, PipeReader)>),
-        earlier: Vec<Pid>,
+        (pid, remote): (Pid, Option<RemoteChild>),
+        pipes: Vec<(Stream, PipeReader)>,
+        (init, earlier): (Option<Pid>, Vec<Pid>),
         timeout_ms: Option<u64>,
     ) -> Self {
         Self {
             command_id: line,
             pid,
+            remote,
+            init,
             pipes,
             pending_flush: PendingFlush::Nothing,
             exit: Exit::default(),
@@ -95,8 +102,8 @@ impl RunningCommand {
     }
 
     /// Records the process's exit status.
-    pub(super) fn ended(&mut self, status: WaitStatus) {
-        (self.exit.code, self.exit.signal) = (status.exit_status(), status.terminating_signal());
+    pub(super) fn ended(&mut self, status: Status) {
+        (self.exit.code, self.exit.signal, self.remote) = (status.code, status.signal, None);
         let now = boottime_ms();
         self.wait_until_ms = Some(now + STREAMS_WAIT_MS);
         // The interrupted process has exited, so send SIGTERM to its remaining descendants without
@@ -179,7 +186,7 @@ impl RunningCommand {
 
     /// Returns the process and all its descendants, including those that have been reparented.
     fn tree(&self) -> Vec<Pid> {
-        let mut tree = descendants(Pid::this());
+        let mut tree = job_processes(self.init);
         for &pid in &self.earlier {
             let kept = descendants(pid);
             tree.retain(|other| *other != pid && !kept.contains(other));

@@ -28,9 +28,9 @@ use crate::exec::uids::SUBORDINATE_SLOTS;
 use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;
 use crate::network::JobNetwork;
+use crate::process::TRACKING_VARIABLE;
 use crate::runner::{JobEnd, Secrets, evaluate_containers};
 use crate::session::Agent;
-use crate::session::host::orphans::TRACKING_VARIABLE;
 use crate::session::leases::HeldLease;
 use crate::session::offered_job::Job;
 
@@ -85,7 +85,7 @@ pub(crate) async fn containers(
     view.links.push((SOCKET_LINK.into(), socket.clone()));
     let mut spec = private_engine_spec(agent, (slot, user), socket, view, Some(lease)).await?;
     if network.is_own() {
-        (spec.network, spec.network_files) = (network.clone(), agent.networks.files());
+        (spec.network, spec.network_files) = (network.clone(), agent.isolator.networks.files());
     }
     containers.with_private_engine(spec).await
 }

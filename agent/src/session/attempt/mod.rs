@@ -4,37 +4,33 @@
 mod cache_services;
 mod container_lifecycle;
 pub(crate) mod failed_workspaces;
-pub(crate) mod mount_selection;
+mod job_resources;
 mod progress;
 mod report;
 pub(crate) mod report_batcher;
-mod script_words;
 mod slot_cleanup;
+pub(crate) mod slot_setup;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_model::{Conclusion, FailureClass, Resources, Space};
+use steading_model::{Conclusion, FailureClass, Space};
 use steading_proto::v1;
 use steading_workflow::job::{ACTIONS_LABEL, JobKind};
 use tokio::task::JoinSet;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use super::Agent;
 use super::ephemeral_runner::{RunnerAttempt, RunnerEnvironment, TaskReporter, run_runner};
-use super::host::orphans::TRACKING_VARIABLE;
 use super::leases::HeldLease;
 use super::offered_job::{Job, load};
-use super::ports::{take_turn, warn_of_servers};
 use super::slots::SlotGuard;
 use super::source_fetch::SourceFetch;
 use crate::cache_proxy::isolate_sccache_server;
@@ -43,13 +39,12 @@ use crate::containers::{COMPOSE_PROJECT_VARIABLE, JobContainers};
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::{JobLogs, ship};
-use crate::process::{OutOfMemory, SupervisorError};
+use crate::network::JobNetwork;
 use crate::runner::{CacheHost, Host, JobEnd, MachineExecutor, run};
 use crate::telemetry::{RunningJobGuard, record_step_counts};
 use cache_services::CacheServices;
 use container_lifecycle::{
-    append_service_logs, blame_engine, containers, private_engine_variables, start_containers,
-    view_of,
+    append_service_logs, blame_engine, containers, engine_variables, start_containers,
 };
 use failed_workspaces::preserve_workspace;
 use report::{release_lease, report};
@@ -99,13 +94,18 @@ async fn work(agent: &Arc<Agent>, held: &Arc<HeldLease>, offer: v1::Offer) {
         () = held.wait_for_stop() => return release_lease(agent, held, FailureClass::Preempted).await,
         () = held.acknowledged() => (),
     }
-    let taken = tokio::select! {
+    let take_slot = async {
+        agent.ready.cancelled().await;
+        let take = async { (agent.isolator.take_turn().await, agent.slots.take().await) };
+        held.queue_in_order(take).await
+    };
+    let (_turn, taken) = tokio::select! {
         biased;
         () = held.revoked.cancelled() => return agent.held.remove(&held.lease),
         () = held.wait_for_stop() => return release_lease(agent, held, FailureClass::Preempted).await,
         // The job has not started, so there is nothing to stop.
         () = held.signals.cancel.cancelled() => return release_lease(agent, held, FailureClass::Preempted).await,
-        taken = async { agent.ready.cancelled().await; held.queue_in_order(agent.slots.take()).await } => taken,
+        taken = take_slot => taken,
     };
     let Some(mut place) = taken else {
         return release_lease(agent, held, FailureClass::AgentLost).await;
@@ -234,26 +234,17 @@ async fn execute_job(
     mut job: Job,
     logs: &JobLogs,
 ) -> JobEnd {
-    // Hold the port reservation until the job's processes are gone.
-    let _turn = match take_turn((agent, held), &mut job, logs).await {
-        Ok(turn) => turn,
+    let (workspace, network) = match Box::pin(slot_setup::set_up(agent, place, &job.spec)).await {
+        Ok(set_up) => set_up,
         Err(end) => return *end,
     };
-    let company = agent.concurrent_jobs.join();
-    let workspace = match workspace(agent, place, &job).await {
-        Ok(workspace) => workspace,
-        Err(end) => return end,
+    let index = place.index;
+    let mut allocation = match job_resources::allocate(agent, held, index, &job, logs).await {
+        Ok(allocation) => allocation,
+        Err(end) => return *end,
     };
-    let (index, user) = (place.index, workspace.user());
-    let view = view_of(agent, &workspace);
-    place.had_mount_namespace = view.is_some() && job.spec.container.is_none();
-    if view.is_none() && place.is_bound() {
-        place.discard().await;
-    }
-    let asked = Resources { cpu_milli: job.spec.cpu_milli, memory_mib: job.spec.memory_mib };
-    let slots = agent.config.slots.max(1);
-    let share = agent.limits.set(index, asked, agent.config.resources, slots);
-    let supervisor = match supervisor(agent, place, user) {
+    let share = allocation.container_limits;
+    let supervisor = match slot_setup::supervisor(agent, place) {
         Ok(supervisor) => supervisor,
         Err(error) => {
             return JobEnd::failed(
@@ -262,12 +253,12 @@ async fn execute_job(
             );
         }
     };
-    supervisor.set_view(view);
-    let (lease, pid) = (supervisor.lease(), supervisor.id());
+    let lease = supervisor.lease();
     held.set_supervisor(Some(lease.clone())).await;
     let frozen = lease.frozen();
-    let guarded = agent.limits.guarded(index).map(|slot| (slot.kill_counts(), slot));
-    let containers = containers(agent, (held.lease, index, share), &workspace, lease.clone()).await;
+    allocation.restrict_cpus(supervisor.id());
+    let slot = (held.lease, index, share);
+    let containers = containers(agent, slot, &workspace, lease.clone(), &network).await;
     let mut containers = match containers {
         Ok(containers) => containers,
         Err(error) => {
@@ -284,12 +275,11 @@ async fn execute_job(
         || begun.as_ref().is_err_and(|end| end.conclusion == Conclusion::Failure);
     let mut end = match begun {
         Ok(()) => {
-            run_job(agent, held, (supervisor, &mut containers), (&job, index), &workspace, logs)
-                .await
+            let resources = (supervisor, &mut containers, &network);
+            run_job(agent, held, resources, (&job, index), &workspace, logs).await
         }
         Err(end) => end,
     };
-    let may_serve = company.was_any() && !supervisor.has_left_nothing();
     if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_millis().div_ceil(1_000) {
         let why = format!(
             "##[warning]the job was paused for {seconds}s because its agent could not reach a \
@@ -297,9 +287,7 @@ async fn execute_job(
         );
         logs.append(JOB_LOG_STREAM, why.as_bytes());
     }
-    if let Some(kill) = guarded.and_then(|(before, slot)| slot.guard_kill_since(before)) {
-        blame_memory(kill, held, &mut end, logs);
-    }
+    job_resources::blame_memory(&allocation, held, &mut end, logs);
     blame_engine(&mut containers, &mut end).await;
     if !is_told {
         append_service_logs(held, &containers, &end, logs).await;
@@ -307,9 +295,6 @@ async fn execute_job(
     if end.conclusion == Conclusion::Failure && !end.lost {
         let notice = job.empty_secrets_notice(&end.result);
         end.result.annotations.extend(notice);
-    }
-    if may_serve {
-        end.result.annotations.extend(warn_of_servers(&job.spec, pid).await);
     }
     let contained = containers.steps.is_some();
     // Kill the job's processes first, so that they cannot create more containers during the
@@ -334,26 +319,11 @@ async fn execute_job(
     end
 }
 
-/// Reports a kill by the memory guard that no step has reported. The guard can also kill processes
-/// between two steps, or a private container engine.
-fn blame_memory(kill: OutOfMemory, held: &HeldLease, end: &mut JobEnd, logs: &JobLogs) {
-    if end.class == Some(FailureClass::Oom) {
-        return;
-    }
-    let warning = format!("##[warning]the job's processes were killed: {kill}\n");
-    logs.append(JOB_LOG_STREAM, warning.as_bytes());
-    // Do not retry a job that lost its containers this way, because it would be killed again.
-    if end.lost && !held.is_leaving() {
-        let result = std::mem::take(&mut end.result);
-        *end = JobEnd { result, ..JobEnd::failed(FailureClass::Oom, kill.to_string()) };
-    }
-}
-
 /// Does the work for the job's kind. Processes that the work leaves behind keep running.
 async fn run_job(
     agent: &Agent,
     held: &HeldLease,
-    (supervisor, containers): (&mut Supervisor, &mut JobContainers),
+    (supervisor, containers, network): (&mut Supervisor, &mut JobContainers, &JobNetwork),
     (job, index): (&Job, u32),
     workspace: &Workspace,
     logs: &JobLogs,
@@ -364,7 +334,7 @@ async fn run_job(
             .entry(COMPOSE_PROJECT_VARIABLE.to_owned())
             .or_insert_with(|| containers.project.clone());
     }
-    environment.extend(private_engine_variables(containers, workspace));
+    environment.extend(engine_variables(containers, workspace));
     isolate_sccache_server(&mut environment, &workspace.step_paths().temp);
     match job.spec.kind() {
         JobKind::SourceFetch(spec) => {
@@ -374,8 +344,14 @@ async fn run_job(
         JobKind::EphemeralRunner(spec) => {
             let caches = CacheServices::new(job, held, &agent.actions.for_space(job.space));
             let cache_proxy = caches.cache_proxy.as_deref();
-            let place =
-                RunnerEnvironment { supervisor, containers, workspace, environment, cache_proxy };
+            let place = RunnerEnvironment {
+                supervisor,
+                containers,
+                workspace,
+                environment,
+                cache_proxy,
+                network,
+            };
             let attempt = RunnerAttempt { agent, held, spec, logs };
             let end = Box::pin(run_runner(attempt, job, place)).await;
             caches.finish(held, logs).await;
@@ -383,7 +359,8 @@ async fn run_job(
         }
         JobKind::Workflow | JobKind::ForgeTask(_) => {
             let (user, has_bash) = (workspace.user(), agent.has_bash);
-            let machine = MachineExecutor { supervisor, environment, user, has_bash };
+            let network = network.clone();
+            let machine = MachineExecutor { supervisor, environment, user, has_bash, network };
             run_steps(agent, held, (machine, containers), (job, index), workspace, logs)
                 .boxed()
                 .await
@@ -462,75 +439,11 @@ async fn run_steps(
     end
 }
 
-/// Returns the slot's supervisor, starting it if necessary.
-fn supervisor<'p>(
-    agent: &Agent,
-    place: &'p mut SlotGuard<'_>,
-    user: Option<(u32, u32)>,
-) -> Result<&'p mut Supervisor, SupervisorError> {
-    let index = place.index;
-    let confinement = agent.limits.confinement(index, user.map(|(user, _)| user));
-    let marks = [(TRACKING_VARIABLE.to_owned(), agent.data_dir.tracking(index))];
-    place.supervisor(|| Supervisor::start(&agent.config.program, &marks, &confinement))
-}
-
-/// Prepares a slot while the first job is still being scheduled. Errors are ignored here; they
-/// recur and are reported when a job needs the slot.
-pub(super) async fn warm_up_slot(agent: Arc<Agent>, ready: DropGuard) {
-    let Some(mut place) = agent.slots.take().await else { return };
-    let (root, user) = (agent.data_dir.slot(place.index), agent.config.user.slot_user(place.index));
-    let _ = supervisor(&agent, &mut place, user);
-    if let Ok(Ok(workspace)) = blocking(move || Workspace::create(root, user)).await {
-        let path = agent.environment(&workspace, place.index).remove("PATH").unwrap_or_default();
-        let look = async {
-            let view = agent.view_support.default_view(&agent, &workspace).await;
-            if let Ok(supervisor) = supervisor(&agent, &mut place, user)
-                && supervisor.prepare_view(view).await.is_err()
-            {
-                place.discard().await;
-            }
-            place.workspace = Some(workspace);
-            place.release_clean();
-            drop(ready);
-        };
-        let look_for_node = async {
-            if agent.config.actions.expected {
-                let _ = agent.library.node(&path, user.is_some()).await;
-            }
-        };
-        tokio::join!(look, look_for_node, agent.sweep_containers());
-    } else {
-        place.release_clean();
-    }
-}
-
 impl Agent {
     /// Removes the containers of earlier jobs, whose ports or names the next job may need.
     pub(super) async fn sweep_containers(&self) {
         self.containers.sweep_if_reachable().await;
     }
-}
-
-/// Creates the job's directories if necessary, and chooses the paths at which steps see them.
-async fn workspace(
-    agent: &Agent,
-    place: &mut SlotGuard<'_>,
-    job: &Job,
-) -> Result<Workspace, JobEnd> {
-    let (root, user) = (agent.data_dir.slot(place.index), agent.config.user.slot_user(place.index));
-    let made = match place.workspace.take() {
-        Some(clean) => Ok(Ok(clean)),
-        None => blocking(move || Workspace::create(root, user)).await,
-    };
-    let made = made.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
-    let workspace = made.map_err(|error| {
-        // Take this slot out of service. Another slot may work.
-        place.retire();
-        let message = format!("cannot create the workspace: {error}");
-        JobEnd::lost(message)
-    })?;
-    (place.workspace, place.untouched) = (Some(workspace.clone()), false);
-    Ok(agent.view_support.choose_view(agent, workspace, &job.spec, &job.blobs).await)
 }
 
 /// Kills the processes that the job left running, and lists them in its log as GitHub's runner

@@ -15,7 +15,8 @@ use std::io;
 use steading_base::blocking;
 use steading_cas::remove_tree;
 
-use crate::exec::workspace::{StaleFiles, Workspace};
+use super::slot_setup::prepare;
+use crate::exec::workspace::StaleFiles;
 use crate::session::Agent;
 use crate::session::slots::SlotGuard;
 
@@ -39,8 +40,12 @@ pub(crate) async fn clean(agent: &Agent, place: &mut SlotGuard<'_>) {
 /// replaced.
 pub(crate) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>>) {
     let Some(mut place) = place.take() else { return };
+    // A job that ended before its first step still has its namespaces.
+    if place.isolated.is_some() && place.end_job().await.is_err() {
+        place.discard().await;
+    }
     let (slot, spoiled, unseen) = (place.index, place.is_retired(), place.untouched);
-    let (root, user) = (agent.data_dir.slot(slot), agent.config.user.slot_user(slot));
+    let (root, create) = (agent.data_dir.slot(slot), agent.create_workspace(slot));
     let (workspace, apart) =
         (place.workspace.take(), std::mem::take(&mut place.had_mount_namespace));
     let is_bare = !place.may_be_mounted_over();
@@ -49,23 +54,30 @@ pub(crate) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>
     let plain = workspace.as_ref().filter(|_| is_bare && !spoiled && (apart || unseen));
     place.workspace = plain.and_then(|it| it.create_again(StaleFiles::FailIfPresent).ok());
     if place.workspace.is_some() {
-        return place.release_clean();
+        return release_prepared(agent, place).await;
     }
     let clear = move || match workspace {
         // The slot will not be reused, so this deletion is best effort.
         _ if spoiled => remove_tree(&root).map(|()| None),
         Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
         Some(workspace) if is_bare && apart => workspace.create_again(StaleFiles::Delete).map(Some),
-        Some(_) => Workspace::create(root, user).map(Some),
+        Some(_) => create().map(Some),
         None => Ok(None),
     };
     let cleared = blocking(clear).await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     let cleared = cleared.map(|workspace| place.workspace = workspace);
     if cleared.is_ok() && !spoiled {
-        return place.release_clean();
+        return release_prepared(agent, place).await;
     }
     if let Err(error) = cleared {
         tracing::error!(%error, slot, "cannot remove the job's files; the slot will not be reused");
     }
     place.discard().await;
+}
+
+async fn release_prepared(agent: &Agent, mut place: SlotGuard<'_>) {
+    if agent.prepares_slots() && !agent.is_low_on_space() {
+        Box::pin(prepare(agent, &mut place)).await;
+    }
+    place.release_clean();
 }

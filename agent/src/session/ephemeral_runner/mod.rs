@@ -28,7 +28,6 @@ use tonic::{Code, Status};
 
 use super::Agent;
 use super::host::orphans::STEADING_TRACKING_VARIABLE;
-use crate::process::TRACKING_VARIABLE;
 use super::leases::HeldLease;
 use super::offered_job::Job;
 use crate::cache_proxy::JobCacheProxy;
@@ -39,6 +38,7 @@ use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
 use crate::network::JobNetwork;
+use crate::process::TRACKING_VARIABLE;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::runner::JobEnd;
 pub(super) use github::HookBinary;

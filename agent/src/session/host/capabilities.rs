@@ -123,6 +123,27 @@ impl Agent {
         }
     }
 
+    /// Records which parts of the wanted isolation the host lacks, once a slot has been prepared.
+    pub(crate) fn record_isolation(&self) {
+        let (Some(report), wanted) = (self.isolator.report(), self.isolator.wanted()) else {
+            return;
+        };
+        let outcomes = [
+            (wanted.processes, Capability::JobProcesses, report.processes.clone()),
+            (wanted.network, Capability::JobNetwork, report.network.clone().map(drop)),
+            (wanted.root, Capability::DisposableRoot, report.root.clone()),
+        ];
+        for (_, capability, outcome) in outcomes.into_iter().filter(|(is_wanted, ..)| *is_wanted) {
+            self.record_check(capability, outcome);
+        }
+        if self.isolator.why_serial().is_some() && self.config.slots > 1 {
+            tracing::warn!(
+                "the agent runs one job at a time, because jobs cannot have separate networks; pass \
+                 `--network shared` to run them concurrently on this machine's network"
+            );
+        }
+    }
+
     /// Whether jobs can use containers on this agent.
     pub(crate) fn has_containers(&self) -> bool {
         self.config.containers != ContainersSetting::None
@@ -136,7 +157,10 @@ impl Agent {
                 Capability::Sandbox => self.probe_sandbox().await,
                 Capability::SlotUsers => self.probe_slot_user().await,
                 Capability::ResourceLimits => self.limits.check_enforced(),
-                Capability::Unspecified => Ok(()),
+                Capability::JobNetwork
+                | Capability::JobProcesses
+                | Capability::DisposableRoot
+                | Capability::Unspecified => Ok(()),
             }
         };
         let outcome = tokio::time::timeout(CHECK_TIMEOUT, check).await;

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -15,6 +16,7 @@ use steading_cas::remove_tree;
 
 use super::orphans::ProcessMatcher;
 use crate::config::{Config, LOCK};
+use crate::exec::workspace::JOB_DIR;
 use crate::util::traversable_dirs::{closed_to_others, command_to_open};
 
 /// Subdirectory for the data of private container engines.
@@ -105,6 +107,11 @@ impl DataDir {
         self.work.join(index.to_string())
     }
 
+    /// Returns the directory for the layers of a slot's root file system.
+    pub(crate) fn namespaces(&self, index: u32) -> PathBuf {
+        self.slot(index).join("ns")
+    }
+
     /// Returns the directory of a slot's private container engine.
     pub(crate) fn engine(&self, index: u32) -> PathBuf {
         self.work.join(ENGINES).join(index.to_string())
@@ -135,6 +142,22 @@ impl DataDir {
             tracing::debug!(%error, "cannot remove the agent's `RUNNING` marker file");
         }
     }
+}
+
+/// Creates a slot's directory, which only the agent and the slot's `user` may enter. Returns the
+/// path for the job's directory in it.
+pub(crate) fn create_slot_dir(slot: &Path, user: Option<(u32, u32)>) -> io::Result<PathBuf> {
+    // Release 0.2.0 kept the job's directories directly in the slot's.
+    if slot.join("w").exists() {
+        remove_tree(slot)?;
+    }
+    let mode = if user.is_some() { 0o710 } else { 0o700 };
+    DirBuilder::new().recursive(true).mode(mode).create(slot)?;
+    fs::set_permissions(slot, Permissions::from_mode(mode))?;
+    if let Some((_, group)) = user {
+        chown(slot, None, Some(group))?;
+    }
+    Ok(slot.join(JOB_DIR))
 }
 
 fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {

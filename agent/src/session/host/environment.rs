@@ -38,12 +38,11 @@ const NOT_INHERITED: [&str; 14] = [
 /// Variables that locate a developer's tools, each with its default directory under the home
 /// directory. `GOROOT` is omitted, because each `go` binary finds its own root and fails with
 /// another version's root.
-const TOOLS: [(&str, &str); 15] = [
+const TOOLS: [(&str, &str); 13] = [
     ("ANDROID_HOME", ""),
     ("ANDROID_NDK_HOME", ""),
     ("ANDROID_SDK_ROOT", ""),
     ("ASDF_DATA_DIR", ".asdf"),
-    ("DOCKER_HOST", ""),
     ("DOTNET_ROOT", ""),
     ("JAVA_HOME", ""),
     ("MISE_DATA_DIR", ".local/share/mise"),
@@ -53,8 +52,6 @@ const TOOLS: [(&str, &str); 15] = [
     ("RUSTUP_HOME", ".rustup"),
     ("SDKMAN_DIR", ".sdkman"),
     ("VOLTA_HOME", ".volta"),
-    // Needed by rootless container engines.
-    ("XDG_RUNTIME_DIR", ""),
 ];
 
 /// The stub that replaces `sudo` on a developer's machine.
@@ -72,8 +69,7 @@ const BASE_VARIABLES: [(&str, &str); 2] = [("LANG", "C.UTF-8"), ("SHELL", "/bin/
 /// - `SelfInNewHome`: the variables for tools and network access.
 /// - `PerSlotUid`: a minimal set.
 pub(crate) fn inherited(config: &Config) -> BTreeMap<String, String> {
-    let own = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let own = own_variables();
     let mut environment = match config.user {
         RunAs::SelfUser => own
             .filter(|(name, _)| !NOT_INHERITED.iter().any(|prefix| name.starts_with(prefix)))
@@ -99,6 +95,17 @@ pub(crate) fn inherited(config: &Config) -> BTreeMap<String, String> {
     };
     environment.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
     environment
+}
+
+/// Returns the directories of the developer's version managers and SDKs.
+pub(crate) fn toolchain_dirs() -> Vec<PathBuf> {
+    let tools = minimal_environment(&own_variables().collect());
+    TOOLS.iter().filter_map(|(name, _)| tools.get(*name)).map(PathBuf::from).collect()
+}
+
+fn own_variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 /// Filters the agent's `PATH` down to the directories that job users can read but not modify, such
@@ -152,7 +159,9 @@ fn given<'a>(all: impl Iterator<Item = &'a (&'a str, &'a str)>) -> BTreeMap<Stri
 /// Reduces a developer's environment to the variables for tools and network access.
 fn minimal_environment(own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut environment = given(BASE_VARIABLES.iter().chain(&[("TZ", "UTC")]));
-    let kept = ["PATH", "USER", "LOGNAME"].iter().chain(&NETWORK_ENV);
+    // Rootless container engines need `XDG_RUNTIME_DIR`.
+    let kept =
+        ["PATH", "USER", "LOGNAME", "DOCKER_HOST", "XDG_RUNTIME_DIR"].iter().chain(&NETWORK_ENV);
     for name in kept.copied().chain(TOOLS.map(|(name, _)| name)) {
         environment.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
     }

@@ -11,10 +11,7 @@ use nix::unistd::Pid;
 use crate::exec::limits::SlotCgroup;
 use crate::exec::process_tree::{descendants, has_ended};
 use crate::exec::{supervisor, uids};
-
-/// The environment variable that marks a process as belonging to this agent's data directory.
-/// GitHub's runner uses the same name for the same purpose.
-pub(crate) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
+use crate::process::TRACKING_VARIABLE;
 
 /// A second marker variable for jobs under GitHub's runner, which overwrites [`TRACKING_VARIABLE`]
 /// for its steps.

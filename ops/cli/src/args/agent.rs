@@ -104,8 +104,11 @@ pub struct Agent {
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
     /// Container engine to provide to jobs
-    #[arg(long, value_name = "MODE", default_value = "off")]
-    pub containers: Containers,
+    ///
+    /// The default is `shared` if the agent runs as root with a user for each slot and Podman works,
+    /// and `off` otherwise.
+    #[arg(long, value_name = "MODE")]
+    pub containers: Option<Containers>,
     /// Run the jobs of untrusted runs, such as pull requests from forks; MODE defaults to `only`
     ///
     /// It is safest to use a join token that is restricted to a pool named `foreign` or ending in
@@ -135,16 +138,26 @@ pub struct Agent {
     pub labels: Vec<String>,
     /// User that jobs run as [default: `per-slot` if the agent runs as root, otherwise `self`]
     ///
-    /// An agent that is not root cannot isolate jobs from each other. Unless you pass `--user
-    /// self`, it serves only the project of its first job, and does not fetch commits from
-    /// connected repositories.
+    /// An agent that is not root cannot hide its files from jobs. Unless you pass `--user self`, it
+    /// serves only the project of its first job, and does not fetch commits from connected
+    /// repositories. `--user self` also turns off isolation: jobs share the machine's network and
+    /// processes.
     #[arg(long, value_name = "USER", value_enum)]
     pub user: Option<JobUser>,
-    /// Where to fetch third-party actions from (repeatable); without this option, the agent fetches
-    /// none
+    /// Share this directory of the machine with all jobs (repeatable)
+    ///
+    /// With `--user per-slot`, a job otherwise sees only disposable copies of the system
+    /// directories and of the tools on the agent's PATH.
+    #[arg(long = "mount", value_name = "DIR")]
+    pub mounts: Vec<PathBuf>,
+    #[command(flatten)]
+    pub networks: super::JobNetworks,
+    /// Where to fetch third-party actions from (repeatable), or `none` [default: the project's
+    /// forge or GitHub]
     ///
     /// PATTERN is `*`, `OWNER/*` or `OWNER/REPO`. SOURCE is a Git URL or a directory, and can
-    /// contain `{owner}` and `{repo}`. The first matching pattern applies.
+    /// contain `{owner}` and `{repo}`. The first matching pattern applies. The agent then uses no
+    /// other sources, unless you also pass `--actions default`.
     // These fields repeat `Actions` instead of flattening it. `Agent` is itself an optional
     // flattened group, and clap treats such a group as absent if it contains another group.
     #[arg(long = "actions", value_name = "PATTERN=SOURCE")]

@@ -24,13 +24,20 @@ pub struct Host {
     /// Give steps your own home directory and environment variables
     ///
     /// Steps then use all your settings and credentials. By default, each job gets a new home
-    /// directory and only the variables that are needed to find your tools.
+    /// directory and only the variables that are needed to find your tools. This option also turns
+    /// off isolation: jobs share your network and processes, and can change your toolchains.
     #[arg(long)]
     pub host_env: bool,
     /// Allow steps to use `sudo`, which can modify this machine
+    ///
+    /// Unless you are root, jobs then share your network and processes, because `sudo` does not
+    /// work in a user namespace.
     #[arg(long)]
     pub sudo: bool,
     /// Keep the workspaces of failed jobs, and print how to open a shell in them
     #[arg(long)]
     pub keep: bool,
+    #[command(flatten)]
+    #[serde(default)]
+    pub networks: super::JobNetworks,
 }

@@ -15,6 +15,7 @@ mod coordinator;
 pub(crate) mod examples;
 mod host;
 mod identity;
+mod isolation;
 pub(crate) mod key_value;
 pub(crate) mod values;
 
@@ -23,6 +24,7 @@ pub use agent_management::{AgentArgs, AgentCommand, AgentTarget, Agents, Drain};
 pub use backup::{Backup, Recover, Restore};
 pub use coordinator::{Coordinator, SAME_OPTIONS_NOTE};
 pub use host::Host;
+pub use isolation::JobNetworks;
 pub use identity::{Allow, Deny, Login, Token, TokenCommand, TokenCreate, TokenList, TokenRole};
 
 /// How logs are written.
@@ -169,6 +171,12 @@ pub struct Submit {
     /// repository. Use this option if each build starts from a fresh checkout.
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
+    /// Fetch matching reusable workflows on this machine, instead of through an agent (repeatable)
+    ///
+    /// The syntax is the same as for `stead agent --actions`. Jobs still get their actions from the
+    /// sources of the agent that runs them.
+    #[arg(long = "actions", value_name = "PATTERN=SOURCE")]
+    pub sources: Vec<steading_agent::ActionSource>,
 }
 
 /// How far a run is believed at most.

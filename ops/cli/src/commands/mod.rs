@@ -119,7 +119,7 @@ pub enum TopLevelCommand {
     #[command(after_help = examples![
         "# Join a farm with a token from `stead token create --role agent`",
         "stead agent --coordinator https://10.0.0.1:7000 --join \"$TOKEN\" \\",
-        "  --data-dir /var/lib/steading-agent --actions '*=https://github.com'",
+        "  --data-dir /var/lib/steading-agent",
         "# Take an agent out of service and wait until it has no jobs",
         "stead agent drain build-3 --monitor",
     ])]
@@ -533,8 +533,8 @@ pub enum TopLevelCommand {
     /// workflow to them. Ctrl-C stops the farm.
     #[command(after_help = examples![
         "stead dev",
-        "# Serve the web UI, and let jobs use actions from GitHub",
-        "stead dev --http 127.0.0.1:8080 -- --actions '*=https://github.com'",
+        "# Serve the web UI, and take actions from a mirror",
+        "stead dev --http 127.0.0.1:8080 -- --actions '*=/srv/mirror'",
     ])]
     Dev(start::dev::Dev),
     /// Generate shell completions

@@ -90,6 +90,7 @@ pub struct AgentOptions {
     pub images: BTreeMap<String, String>,
     pub actions: ActionSettings,
     pub user: RunAs,
+    pub isolation: steading_agent::IsolationSetting,
     pub keeps_failed: bool,
 }
 
@@ -115,6 +116,7 @@ impl AgentOptions {
             data_dir,
             blobs: steading_agent::BlobsSetting::Shared(store),
             user: self.user,
+            isolation: self.isolation,
             sharing: None,
             keeps_failed: self.keeps_failed,
             containers: steading_agent::ContainersSetting::HostEngine,

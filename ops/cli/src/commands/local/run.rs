@@ -207,7 +207,13 @@ fn agent(
     // jobs, because `stead run` does not divide memory among its slots as a farm's agent does.
     let slots = host.slots.unwrap_or_else(|| cores().saturating_add(1));
     let keeps_failed = host.keep;
-    Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })
+    let needs_host_sudo = host.sudo && !nix::unistd::geteuid().is_root();
+    let isolation = steading_agent::IsolationSetting {
+        enabled: !host.host_env && !needs_host_sudo,
+        mounts: Vec::new(),
+        network: host.networks.setting(),
+    };
+    Ok(AgentOptions { slots, labels, images, actions, user, isolation, keeps_failed })
 }
 
 /// Stops the in-process farm. `outcome` holds the run's outcome, and whether the command stopped

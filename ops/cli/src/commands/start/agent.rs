@@ -1,6 +1,6 @@
 //! `stead agent`: starts an agent, which runs jobs for a farm.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -122,19 +122,24 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
              hint: run `sysctl -w fs.protected_hardlinks=1`"
         );
     }
+    let isolation = steading_agent::IsolationSetting {
+        enabled: args.user != Some(JobUser::SelfUser),
+        mounts: args.mounts.iter().map(|path| shared_path(path)).collect::<Result<_, _>>()?,
+        network: args.networks.setting(),
+    };
     let images = images(&args.labels)?;
-    if !images.is_empty() && args.containers == Containers::Off {
+    let takes = takes(args.foreign, uids.is_some() && args.containers != Some(Containers::Trusted))?;
+    let data_dir = local_farm::create_agent_dir(&args.data_dir)?;
+    steading_agent::check_unused(&data_dir)?;
+    crate::host::check_store(&data_dir)?;
+    let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
+    if !images.is_empty() && containers == ContainersSetting::None {
         return Err(Failure::usage(
             "--labels maps a label to an image, but containers are disabled on this agent\n  \
              hint: pass --containers shared, or --containers trusted if jobs may have full control \
              of this machine",
         ));
     }
-    let takes = takes(args.foreign, uids.is_some() && args.containers != Containers::Trusted)?;
-    let data_dir = local_farm::create_agent_dir(&args.data_dir)?;
-    steading_agent::check_unused(&data_dir)?;
-    crate::host::check_store(&data_dir)?;
-    let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
     let identity =
         steading_agent::identity((&dir, &data_dir), &name, &endpoints, args.join.as_deref())
@@ -163,12 +168,12 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         None => steading_agent::RunAs::SelfUser,
     };
     let mut labels = labels(&args.labels);
-    // An agent that is not root cannot isolate jobs, so restrict it to one project. An explicit
+    // An agent that is not root cannot hide its files, so restrict it to one project. An explicit
     // `--user self` means that the operator accepts the risk.
     if args.user.is_none() && !root {
         labels.push(ONE_PROJECT_LABEL.to_owned());
         eprintln_wrapped!(
-            "note: this agent is not root and cannot isolate jobs, so it serves only the project \
+            "note: this agent is not root and cannot hide its files from jobs, so it serves only the project \
              of its first job and does not fetch commits from connected repositories\n  \
              hint: to lift these restrictions, start it as root, or pass --user self"
         );
@@ -189,6 +194,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         },
         sharing,
         user,
+        isolation,
         keeps_failed: false,
         containers,
         images,
@@ -196,7 +202,10 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         preemption: Preemption { file: args.preemption_file, metadata_server },
         leave_window_ms: args.leave_window_ms,
         actions: ActionSettings {
-            sources: args.sources,
+            sources: match args.sources.is_empty() {
+                true => vec![steading_agent::ActionSource::default()],
+                false => args.sources,
+            },
             node: args.node,
             expected: false,
             patient: true,
@@ -240,6 +249,20 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
     Ok(Outcome::Success)
 }
 
+/// Checks a value of `--mount`, and makes it absolute.
+fn shared_path(path: &Path) -> Result<PathBuf, Failure> {
+    let refuse = |why: &dyn std::fmt::Display| {
+        Failure::usage(format!("cannot use `--mount {}`: {why}", path.display()))
+    };
+    let real = path.canonicalize().map_err(|error| refuse(&error))?;
+    if real.parent().is_none() {
+        return Err(refuse(&"jobs have their own root; name the directories that they need"));
+    }
+    // Keep the operator's spelling, which workflows use, unless it depends on this process.
+    let is_plain = path.is_absolute() && !path.iter().any(|part| part == "..");
+    Ok(if is_plain { path.components().collect() } else { real })
+}
+
 /// Classifies a failure to join the farm. A rejected token, name or certificate is a usage error.
 fn join_failure(error: anyhow::Error) -> Failure {
     match error.downcast_ref() {
@@ -277,17 +300,28 @@ impl Monitored for AgentMonitor {
 }
 
 /// Converts `--containers` to the agent's setting, and checks that this machine meets the
-/// requirements of that mode.
+/// requirements of that mode. Without the option, jobs get private engines where that is possible.
 async fn containers(
-    wanted: Containers,
+    wanted: Option<Containers>,
     has_users: bool,
     data_dir: &Path,
 ) -> Result<ContainersSetting, Failure> {
     match wanted {
-        Containers::Off => return Ok(ContainersSetting::None),
-        Containers::Trusted => return Ok(ContainersSetting::HostEngine),
-        Containers::Shared => (),
+        Some(Containers::Off) => Ok(ContainersSetting::None),
+        Some(Containers::Trusted) => Ok(ContainersSetting::HostEngine),
+        Some(Containers::Shared) => {
+            check_private_engines(has_users, data_dir).await?;
+            Ok(ContainersSetting::PrivateEngine)
+        }
+        None => Ok(match check_private_engines(has_users, data_dir).await {
+            Ok(()) => ContainersSetting::PrivateEngineIfAvailable,
+            Err(_) => ContainersSetting::None,
+        }),
     }
+}
+
+/// Checks the requirements of `--containers shared`.
+async fn check_private_engines(has_users: bool, data_dir: &Path) -> Result<(), Failure> {
     let refused = |why: &str, hint: &str| {
         Err(Failure::usage(format!("cannot use `--containers shared`: {why}\n  hint: {hint}")))
     };
@@ -311,7 +345,7 @@ async fn containers(
             ),
         );
     }
-    Ok(ContainersSetting::PrivateEngine)
+    Ok(())
 }
 
 /// Determines from `--foreign` whether the agent accepts untrusted jobs.
