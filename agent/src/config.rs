@@ -88,6 +88,8 @@ pub(crate) const LOCK: &str = "work/LOCK";
 pub struct IsolationSetting {
     /// Whether each job gets its own processes, network and root, as far as the machine allows.
     pub enabled: bool,
+    /// Whether steps may run the machine's own `sudo`, which rules out a user namespace.
+    pub needs_host_sudo: bool,
     /// Directories of the machine that all jobs share.
     pub mounts: Vec<PathBuf>,
     pub network: NetworkSetting,

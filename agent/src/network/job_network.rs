@@ -7,14 +7,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use steading_base::off_thread;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
 use super::addresses::NAME_SERVERS;
 use super::context;
 use super::loopback_urls::{self, Route};
 use super::name_files::{DNS_PORT, NameFiles};
-use super::relay::{self, Forward, Transport};
+use super::relay::{Forward, Transport};
 use super::routing::{LOOPBACK, Routing};
 use super::user_mode::RunningStack;
 use crate::exec::isolation::Namespaces;
@@ -78,14 +77,6 @@ impl JobNetwork {
             Ok(forward) => Ok(forward),
             // The kernel may lack IPv6.
             Err(_) => start(Ipv4Addr::UNSPECIFIED.into()).await,
-        }
-    }
-
-    /// Opens a connection from inside the job's network.
-    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        match &self.0 {
-            Some(own) => relay::connect(&own.namespaces, address).await,
-            None => TcpStream::connect(address).await,
         }
     }
 

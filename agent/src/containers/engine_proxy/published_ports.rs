@@ -74,7 +74,7 @@ impl PublishedPorts {
                 state.containers.insert(id, targets);
             }
         }
-        let wanted = Targets::from_iter(state.containers.values().cloned().flatten());
+        let wanted = Targets::from_iter(state.containers.values().flat_map(Targets::clone));
         state.forwards.retain(|(port, address), _| wanted.get(port) == Some(address));
         let mut warnings = Vec::new();
         for key @ ((port, is_udp), address) in wanted {

@@ -34,6 +34,10 @@ pub(super) const PROGRAM_IN_JOB: &str = "/run/steading/stead";
 /// `sudo` package, whose set-uid binary would not work.
 const SUDO_DIRS: [&str; 2] = ["bin", "local/bin"];
 
+/// The directory in which steps install tools without `sudo`, as on GitHub's runners, and the depth
+/// of its subdirectories that are writable too.
+const LOCAL: (&str, usize) = ("/usr/local", 2);
+
 /// The directories whose private entries get stand-ins even where the kernel hides them, with the
 /// depth to search.
 const STATE_DIRS: [(&str, usize); 2] = [("/etc", 4), ("/var", 4)];
@@ -179,6 +183,9 @@ impl Mask {
                 setxattr(&copy, opaque, b"y", XattrFlags::empty())?;
             }
         }
+        for dir in open_dirs(layer)? {
+            fs::set_permissions(stand_in(&dir)?, Permissions::from_mode(0o777))?;
+        }
         for dir in SUDO_DIRS.map(|dir| layer.join(dir)) {
             if layer == Path::new("/usr") && dir.is_dir() && !dir.is_symlink() {
                 let link = stand_in(&dir)?.join(sudo::NAME);
@@ -188,6 +195,20 @@ impl Mask {
         }
         Ok(Self { dir, private, is_complete })
     }
+}
+
+/// Lists the directories in `layer` that every user of a job may write to.
+fn open_dirs(layer: &Path) -> io::Result<Vec<PathBuf>> {
+    let (local, depth) = (Path::new(LOCAL.0), LOCAL.1);
+    let mut dirs = Vec::new();
+    if local.starts_with(layer) && local.is_dir() && !local.is_symlink() && is_reachable(local) {
+        dirs.push(local.to_owned());
+        walk(local, depth, &mut |path, about| {
+            dirs.extend((about.is_dir() && is_public(about)).then(|| path.to_owned()));
+            is_public(about)
+        })?;
+    }
+    Ok(dirs)
 }
 
 /// Lists the character devices that every user may read and write, except for terminals.

@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::unistd::geteuid;
 use steading_base::{format_error_chain, off_thread};
 use steading_workflow::job::{JobKind, JobSpec};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -142,12 +141,10 @@ fn features_for(agent: &Agent, job: &JobSpec, workspace: &Workspace) -> Option<F
             _ => wanted,
         });
     }
-    // The host's `sudo` does not work in a user namespace.
-    let needs_sudo =
-        agent.config.user == RunAs::SelfInNewHome { sudo: true } && !geteuid().is_root();
     // Caches identify files by path, so these jobs get the same paths everywhere.
     let needs_paths = workspace.has_home() || job.steps.iter().any(|step| step.cache.is_some());
-    (needs_paths && !needs_sudo && job.container.is_none()).then(Features::default)
+    let is_possible = job.container.is_none() && !agent.config.isolation.needs_host_sudo;
+    (needs_paths && is_possible).then(Features::default)
 }
 
 /// Ensures that the slot has suitable namespaces, if the host supports any.

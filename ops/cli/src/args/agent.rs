@@ -9,7 +9,9 @@ use steading_agent::{ActionSettings, ActionSource};
 
 use super::LogFormat;
 
+// clap leaves the group of a struct with flattened fields empty, and would never create the struct.
 #[derive(Args, Debug)]
+#[group(args = ["data_dir"])]
 pub struct Agent {
     /// Coordinator addresses, comma-separated: https://HOST:PORT, unix:/PATH or
     /// http://127.0.0.1:PORT [env: STEADING_COORDINATOR]
@@ -140,8 +142,8 @@ pub struct Agent {
     ///
     /// An agent that is not root cannot hide its files from jobs. Unless you pass `--user self`, it
     /// serves only the project of its first job, and does not fetch commits from connected
-    /// repositories. `--user self` also turns off isolation: jobs share the machine's network and
-    /// processes.
+    /// repositories. With `--user self`, jobs also share the machine's network and processes, unless
+    /// you pass `--network own`.
     #[arg(long, value_name = "USER", value_enum)]
     pub user: Option<JobUser>,
     /// Share this directory of the machine with all jobs (repeatable)

@@ -9,9 +9,9 @@ use steading_agent::NetworkSetting;
 #[derive(Args, Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobNetworks {
-    /// Network that jobs use
-    #[arg(long, value_name = "MODE", value_enum, default_value_t)]
-    network: NetworkMode,
+    /// Network that jobs use [default: `own`, unless another option turns isolation off]
+    #[arg(long, value_name = "MODE", value_enum)]
+    network: Option<NetworkMode>,
     /// Make this TCP port of the machine's localhost reachable on each job's localhost (repeatable)
     ///
     /// Jobs can also reach every port of the machine's localhost at `host.steading.internal`.
@@ -27,19 +27,23 @@ pub struct JobNetworks {
     allow_metadata: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 enum NetworkMode {
     /// Each job has its own network; if this machine cannot provide that, jobs run one at a time
-    #[default]
     Own,
     /// Jobs use the machine's network, so they share ports and can reach each other's servers
     Shared,
 }
 
 impl JobNetworks {
+    /// Whether `--network own` was given, which isolates jobs even if they run as the caller.
+    pub fn is_explicitly_own(&self) -> bool {
+        self.network == Some(NetworkMode::Own)
+    }
+
     pub fn setting(&self) -> NetworkSetting {
         NetworkSetting {
-            shared: self.network == NetworkMode::Shared,
+            shared: self.network == Some(NetworkMode::Shared),
             forwarded_ports: self.forwarded_ports.clone(),
             metadata_addresses: self.metadata_addresses.clone(),
             allow_metadata: self.allow_metadata,

@@ -24,8 +24,8 @@ pub use agent_management::{AgentArgs, AgentCommand, AgentTarget, Agents, Drain};
 pub use backup::{Backup, Recover, Restore};
 pub use coordinator::{Coordinator, SAME_OPTIONS_NOTE};
 pub use host::Host;
-pub use isolation::JobNetworks;
 pub use identity::{Allow, Deny, Login, Token, TokenCommand, TokenCreate, TokenList, TokenRole};
+pub use isolation::JobNetworks;
 
 /// How logs are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

@@ -1,6 +1,7 @@
 //! Tests a farm in which `stead coordinator`, `stead agent` and `stead submit` run as separate
 //! processes.
 
+mod action_sources;
 mod audit_store;
 mod dev_farm;
 pub(crate) mod identity;

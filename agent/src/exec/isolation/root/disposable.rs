@@ -32,11 +32,12 @@ use crate::exec::isolation::spec::{DisposableRoot, Ids, Layer, Network, Spec};
 use crate::exec::isolation::system::{PROGRAM_IN_JOB, SYSTEM_DIRS};
 use crate::exec::uids::KEEPER;
 
-/// The directories that start empty, with their modes.
-const EMPTY_DIRS: [(&str, u32); 6] = [
+/// The directories that every job has, with their modes.
+const STANDARD_DIRS: [(&str, u32); 7] = [
     ("/home", 0o755),
     ("/media", 0o755),
     ("/mnt", 0o755),
+    ("/opt", 0o777),
     ("/root", 0o700),
     ("/run/lock", 0o1777),
     ("/srv", 0o755),
@@ -67,7 +68,7 @@ pub(super) fn add_system(
     for layer in &root.layers {
         add_layer(plan, &mut stage, layer)?;
     }
-    for (path, mode) in EMPTY_DIRS {
+    for (path, mode) in STANDARD_DIRS {
         plan.add(path, Entry::Dir(mode));
     }
     add_devices(plan, root)?;

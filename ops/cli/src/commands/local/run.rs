@@ -208,8 +208,14 @@ fn agent(
     let slots = host.slots.unwrap_or_else(|| cores().saturating_add(1));
     let keeps_failed = host.keep;
     let needs_host_sudo = host.sudo && !nix::unistd::geteuid().is_root();
+    if needs_host_sudo && host.networks.is_explicitly_own() {
+        return Err(Failure::usage(
+            "cannot use `--network own` with `--sudo`: `sudo` does not work in a user namespace",
+        ));
+    }
     let isolation = steading_agent::IsolationSetting {
-        enabled: !host.host_env && !needs_host_sudo,
+        enabled: !needs_host_sudo && (!host.host_env || host.networks.is_explicitly_own()),
+        needs_host_sudo,
         mounts: Vec::new(),
         network: host.networks.setting(),
     };

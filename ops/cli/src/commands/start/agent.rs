@@ -123,12 +123,14 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         );
     }
     let isolation = steading_agent::IsolationSetting {
-        enabled: args.user != Some(JobUser::SelfUser),
+        enabled: args.user != Some(JobUser::SelfUser) || args.networks.is_explicitly_own(),
+        needs_host_sudo: false,
         mounts: args.mounts.iter().map(|path| shared_path(path)).collect::<Result<_, _>>()?,
         network: args.networks.setting(),
     };
     let images = images(&args.labels)?;
-    let takes = takes(args.foreign, uids.is_some() && args.containers != Some(Containers::Trusted))?;
+    let takes =
+        takes(args.foreign, uids.is_some() && args.containers != Some(Containers::Trusted))?;
     let data_dir = local_farm::create_agent_dir(&args.data_dir)?;
     steading_agent::check_unused(&data_dir)?;
     crate::host::check_store(&data_dir)?;

@@ -261,11 +261,15 @@ impl TrialFarm {
         if let Some(slots) = self.args.slots {
             arguments.extend(["--slots".to_owned(), slots.to_string()]);
         }
-        let chooses_user = |it: &String| it.split('=').next() == Some("--user");
-        if !nix::unistd::geteuid().is_root() && !self.args.of_agents.iter().any(chooses_user) {
+        let is_given =
+            |flag| self.args.of_agents.iter().any(|it| it.split('=').next() == Some(flag));
+        if !nix::unistd::geteuid().is_root() && !is_given("--user") {
             // Without `--user self`, an agent that is not root serves only one project. A trial
             // farm has a single user and needs no such restriction.
             arguments.extend(owned_strings(["--user", "self"]));
+            if !is_given("--network") {
+                arguments.extend(owned_strings(["--network", "own"]));
+            }
         }
         let identity = self.dir.join(&name).join("identity");
         arguments.extend(self.args.of_agents.iter().cloned());
