@@ -5,6 +5,7 @@
 
 mod builtin;
 mod command_files;
+mod eviction;
 mod executor;
 mod job;
 mod outcome;
@@ -39,6 +40,7 @@ use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::logs::JobLogs;
 pub use crate::mask::Secrets;
 use command_files::json_escaped_len;
+pub use eviction::Eviction;
 use executor::Executor;
 pub use executor::MachineExecutor;
 use job::pre_post_steps::Stages;
@@ -129,6 +131,8 @@ pub struct Signals {
     pub shutdown_notice: CancellationToken,
     /// Set once the coordinator would no longer retry the job, so that stopping it would fail it.
     pub unrepeatable: CancellationToken,
+    /// Ends the attempt if a step is evicted and the job will be retried.
+    pub eviction: Eviction,
 }
 
 /// Runs all steps of the job and returns its result. Calls `progress` when a step starts or ends.
@@ -386,7 +390,10 @@ impl Job<'_> {
 
     /// Whether no more steps may run, including cleanup steps.
     fn is_over(&self) -> bool {
-        self.signals.stop.is_cancelled() || self.end.lost || self.clock.window_is_over()
+        self.signals.stop.is_cancelled()
+            || self.end.lost
+            || self.clock.window_is_over()
+            || self.retried_eviction().is_some()
     }
 
     fn output(&self, index: u32) -> StepOutput {
@@ -422,6 +429,11 @@ impl Job<'_> {
 
     /// Evaluates the job's outputs and determines its conclusion.
     async fn finish(mut self) -> JobEnd {
+        if let Some(message) = self.retried_eviction().cloned() {
+            self.log_line("The remaining steps did not run, because the job will be retried.");
+            self.state.scope.status = Status::Failure;
+            (self.failed_class, self.end.message) = (Some(FailureClass::Oom), message);
+        }
         // If the agent stopped a job that had already failed, keep the failure, because a retry
         // might pass and hide it. Two kinds of job are retried anyway: a job with a deployment
         // environment, whose retry completes the rollback, and a job with `continue-on-error`,

@@ -58,6 +58,7 @@ pub(super) const SMALL_AGENT: [&str; 4] = ["--slots", "4", "--memory-mib", "400"
 
 /// Two jobs that do not fit into the agent together. `holder` is the larger, but stays within its
 /// request. `greedy` fits by itself, although it needs twice a slot's part of the agent's memory.
+/// `holder` detects the kill when `greedy` releases its lock.
 const CROWDED: &str = r#"on: push
 jobs:
   holder:
@@ -67,21 +68,24 @@ jobs:
       - run: |
           dd if=/dev/zero bs=220M count=1 iflag=fullblock | {
             head -c 1 > /dev/null
+            until test -s DIR/locked; do sleep 0.05; done
             echo > DIR/started
-            until test -s DIR/killed; do sleep 0.05; done
+            flock 9 9< DIR/locked
+            echo > DIR/killed
           }
   greedy:
     runs-on: ubuntu-latest
     x-steading: {repeatable: REPEATABLE}
     steps:
       - run: |
+          exec 9>> DIR/locked; flock 9; echo >&9
           until test -s DIR/started; do sleep 0.05; done
           dd if=/dev/zero bs=200M count=1 iflag=fullblock | {
             head -c 1 > /dev/null
             until test -s DIR/killed; do sleep 0.05; done
           }
       - if: always()
-        run: echo > DIR/killed
+        run: echo ran >> DIR/cleanups
 "#;
 
 #[test]
@@ -152,7 +156,7 @@ fn agent(farm: &Farm) -> Process {
 /// Submits the farm's first two runs, in each of which a [`SMALL_AGENT`] must evict a job.
 pub(super) fn expect_memory_to_be_shared_fairly(farm: &Farm) {
     let submit = |repeatable: &str| {
-        for marker in ["started", "killed"] {
+        for marker in ["locked", "started", "killed", "cleanups"] {
             farm.shared_file(marker);
             std::fs::write(farm.dir().join(marker), "").expect("reset a marker");
         }
@@ -160,6 +164,7 @@ pub(super) fn expect_memory_to_be_shared_fairly(farm: &Farm) {
         let workflow = workflow.replace("DIR", &farm.dir().display().to_string());
         farm.submit(&farm.project(&format!("repeatable-{repeatable}"), &workflow, &[])).finish()
     };
+    let cleanups = || std::fs::read_to_string(farm.dir().join("cleanups")).expect("read a marker");
     let (code, summary) = submit("true");
     assert_eq!(code, Some(0), "{summary}\n{}", farm.log("a1"));
     let (holder, greedy) = (state(farm, "holder"), explain(farm, "1", "greedy"));
@@ -170,9 +175,11 @@ pub(super) fn expect_memory_to_be_shared_fairly(farm: &Farm) {
     let log = farm.stead(&["logs", "1", "greedy", "--coordinator", &farm.endpoint()]);
     let log = String::from_utf8_lossy(&log.stdout).into_owned();
     assert!(log.contains("An earlier attempt ran out of memory while sharing its agent"), "{log}");
+    assert_eq!(cleanups(), "ran\n", "only the last attempt runs its `always()` step");
 
     let (code, summary) = submit("false");
     assert_eq!(code, Some(1), "{summary}");
+    assert_eq!(cleanups(), "ran\n", "an attempt that is not retried runs its `always()` step");
     assert_eq!(explain(farm, "2", "holder")["result"], "success");
     let greedy = explain(farm, "2", "greedy")["state"].to_string();
     assert!(greedy.contains("failure (oom), attempt 1 on a1"), "{greedy}");

@@ -29,13 +29,16 @@ jobs:
         run: |
           shared=$(head -c 48M /dev/zero | tr '\0' x)
           for i in $(seq 20); do until test -s DIR/killed; do sleep 0.5; done & done
-          echo > DIR/started; wait
+          until test -s DIR/locked; do sleep 0.05; done
+          echo > DIR/started; flock 9 9< DIR/locked; echo > DIR/killed; wait
   hog:
     runs-on: ubuntu-latest
     steps:
-      - run: until test -s DIR/started; do sleep 0.05; done; HOG
+      - run: |
+          exec 9>> DIR/locked; flock 9; echo >&9
+          until test -s DIR/started; do sleep 0.05; done; HOG
       - if: always()
-        run: test -s /dev/shm/steading-hog || echo > DIR/freed; echo > DIR/killed
+        run: test -s /dev/shm/steading-hog || echo > DIR/freed
 "#;
 
 /// `limited` exceeds its memory limit. `next` then runs under the same supervisor.
@@ -101,6 +104,7 @@ fn expect_to_fail_alone(hog: &str) {
         return;
     };
     let farm = &pod.farm;
+    farm.shared_file("locked");
     farm.shared_file("started");
     farm.shared_file("killed");
     farm.shared_file("freed");

@@ -40,6 +40,9 @@ pub async fn fetch_workflow(
 }
 
 /// Fetches a file for `stead submit`. The response contains no credentials of the sources.
+///
+/// The response has no outcome for a default location, which the submitter then fetches itself. The
+/// agent may have no route to it, and would take minutes to find that out.
 pub(crate) async fn serve_workflow_request(
     known: &[ActionSource],
     request: v1::WorkflowFetch,
@@ -48,14 +51,14 @@ pub(crate) async fn serve_workflow_request(
     let defaults = DefaultSources::of_project(&request.forge_owner_urls);
     let Ok(workflow) = request.name.parse::<RemoteAction>() else { return response };
     let Some((_, location)) = sources::locate(known, &defaults, &workflow) else { return response };
+    if defaults.location_of(&workflow).as_ref() == Some(&location) {
+        return response;
+    }
     let commit = Some(request.commit).filter(|it| steading_model::is_commit(it));
     match fetch_file(&location, &workflow, commit).await {
         Ok((commit, text)) => {
             (response.commit, response.outcome) = (commit, Some(Outcome::Text(text)));
         }
-        // The repository may be private. The submitter can try the same URL with its own
-        // credentials, which does not change what the name refers to.
-        Err(_) if defaults.location_of(&workflow) == Some(location) => (),
         Err(message) => response.outcome = Some(Outcome::Error(message)),
     }
     response
@@ -82,4 +85,24 @@ async fn fetch_file(
     });
     let text = text.await.map_err(|error| error.message)?;
     Ok((commit, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn default_location_is_left_to_the_submitter_without_a_fetch() {
+        let forge = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let request = v1::WorkflowFetch {
+            id: 7,
+            name: "acme/ci/.github/workflows/build.yml@v1".to_owned(),
+            forge_owner_urls: vec![format!("http://{}/acme", forge.local_addr().unwrap())],
+            ..Default::default()
+        };
+        let response = serve_workflow_request(&[ActionSource::default()], request).now_or_never();
+        assert_eq!(response, Some(v1::FetchedWorkflow { id: 7, ..Default::default() }));
+    }
 }

@@ -220,9 +220,9 @@ impl Allocation {
         }
     }
 
-    /// Whether the job's reservation leaves `share_mib` for each earlier job that has none.
+    /// Whether the job may start, given that a job without a reservation needs `share_mib`.
     pub(crate) fn fits_beside_earlier_jobs(&self, share_mib: u32) -> bool {
-        self.registration.as_ref().is_none_or(|job| job.leaves_earlier_jobs(bytes(share_mib)))
+        self.registration.as_ref().is_none_or(|job| job.fits_beside_earlier_jobs(bytes(share_mib)))
     }
 
     /// Waits until [`Self::fits_beside_earlier_jobs`] holds.

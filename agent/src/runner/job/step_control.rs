@@ -179,6 +179,9 @@ impl Job<'_> {
         let before = self.state.scope.status;
         self.state.record_step_result(&step.id, &end.outputs, end.outcome, conclusion);
         let breaks = before == Status::Success && self.state.scope.status == Status::Failure;
+        if breaks {
+            self.end_if_evicted(&name, &end);
+        }
         CompletedStep {
             name,
             end,

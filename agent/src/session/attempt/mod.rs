@@ -287,7 +287,7 @@ async fn execute_job(
         );
         logs.append(JOB_LOG_STREAM, why.as_bytes());
     }
-    job_resources::blame_memory(&allocation, held, &mut end, logs);
+    job_resources::blame_memory(&allocation, held, job.repetition, &mut end, logs);
     blame_engine(&mut containers, &mut end).await;
     if !is_told {
         append_service_logs(held, &containers, &end, logs).await;

@@ -117,16 +117,14 @@ fn submit_takes_reusable_workflows_from_the_agents_mirror() {
 }
 
 #[test]
-fn agent_without_sources_takes_actions_and_workflows_from_github() {
+fn without_mirrors_the_agent_fetches_actions_and_the_submitter_workflows() {
     let setup = Setup::start(|_| Vec::new());
     let action = "runs: {using: composite, steps: [{shell: sh, run: echo the action ran}]}";
     setup.forge.publish("me/tool", "v1", &[("action.yml", action)]);
     let job = "on: push\njobs: {a: {runs-on: extra, steps: [uses: me/tool@v1]}}";
     setup.submit(job, &[]).assert_exit(0).assert_contains("| the action ran");
-    setup.submit(CALLER, &[]).assert_exit(0).assert_contains("| from the mirror");
 
-    // Only the submitter can read this repository, as if it were private.
-    publish_workflows(&setup.forge, "own/me/private", "the submitter");
-    let caller = CALLER.replace("shared", "private");
-    setup.submit(&caller, &[]).assert_exit(0).assert_contains("| from the submitter");
+    // The submitter fetches from a default location, although the agent could read it too.
+    publish_workflows(&setup.forge, "own/me/shared", "the submitter");
+    setup.submit(CALLER, &[]).assert_exit(0).assert_contains("| from the submitter");
 }

@@ -72,6 +72,11 @@ impl Gauges {
     fn kernel_limits(&self) -> impl Iterator<Item = Usage> + use<> {
         let enclosing = self.enclosing.as_ref().filter(|_| !self.may_swap);
         let host = host_usage(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        // The agent's own usage matters only under pressure.
+        let host = host.map(|usage| match usage.headroom() {
+            Some(_) => usage,
+            None => Usage { agent: Some(agent_bytes()), ..usage },
+        });
         enclosing.and_then(AgentCgroup::usage).into_iter().chain(host)
     }
 }
@@ -129,6 +134,12 @@ impl AgentCgroup {
 pub(super) fn kib_field(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     Some(value.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
+
+/// Returns the resident anonymous memory of the agent's process.
+fn agent_bytes() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    kib_field(&status, "RssAnon:").unwrap_or(0)
 }
 
 /// Parses `/proc/meminfo`. Swap is ignored, because a machine that swaps jobs stalls all of them.

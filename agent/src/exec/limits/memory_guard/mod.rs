@@ -21,11 +21,13 @@ mod meter;
 mod oom_score;
 mod policy;
 mod pressure;
+mod release;
 mod tmpfs;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use nix::unistd::Pid;
 use parking_lot::{Condvar, Mutex};
@@ -37,6 +39,7 @@ use job::Job;
 use measure::Gauges;
 use policy::{Demand, Estimate, Usage, Verdict};
 pub(super) use policy::{Reservation, margin};
+use release::Release;
 
 /// Owns the guard's threads, which end when this value is dropped.
 #[derive(Debug)]
@@ -86,6 +89,8 @@ struct State {
     kills: u64,
     /// The number and description of each slot's last kill.
     last_kills: BTreeMap<u32, (u64, OutOfMemory)>,
+    /// The memory of killed jobs that the kernel may still be freeing.
+    release: Option<Release>,
     is_stopped: bool,
 }
 
@@ -154,27 +159,32 @@ impl Drop for MemoryGuard {
 }
 
 impl Registration {
-    /// Whether the job's reservation leaves `share` bytes for each earlier job that has none.
-    pub(super) fn leaves_earlier_jobs(&self, share: u64) -> bool {
+    /// Whether the job may start. Jobs without a reservation must each get `share` bytes beside the
+    /// retry of an evicted job, so whichever arrives later waits. Only earlier jobs count, so two
+    /// jobs never wait for each other.
+    pub(super) fn fits_beside_earlier_jobs(&self, share: u64) -> bool {
         let GuardedSlot { shared, slot } = &self.0;
         let state = shared.state.lock();
         let position = state.registered.iter().position(|job| job.slot == *slot);
-        let (mut total, mut has_unreserved) = (0, false);
-        for job in state.registered.iter().take(position.map_or(0, |index| index + 1)) {
-            has_unreserved |= job.reservation == Reservation::None;
-            total += match job.reservation {
-                Reservation::None => share,
-                Reservation::Requested(bytes) | Reservation::Estimated(bytes) => bytes,
-            };
-        }
-        !has_unreserved || total <= shared.gauges.budget()
+        let Some(position) = position else { return true };
+        let jobs = || state.registered[..=position].iter().map(|job| job.reservation);
+        let competes = match state.registered[position].reservation {
+            Reservation::None => jobs().any(|job| matches!(job, Reservation::Estimated(_))),
+            Reservation::Estimated(_) => jobs().any(|job| job == Reservation::None),
+            Reservation::Requested(_) => false,
+        };
+        let bytes = jobs().map(|job| match job {
+            Reservation::None => share,
+            Reservation::Requested(bytes) | Reservation::Estimated(bytes) => bytes,
+        });
+        !competes || bytes.sum::<u64>() <= shared.gauges.budget()
     }
 
-    /// Waits until [`Self::leaves_earlier_jobs`] holds.
+    /// Waits until [`Self::fits_beside_earlier_jobs`] holds.
     pub(super) async fn wait_for_earlier_jobs(&self, share: u64) {
         loop {
             let job_ended = self.0.shared.job_ended.notified();
-            if self.leaves_earlier_jobs(share) {
+            if self.fits_beside_earlier_jobs(share) {
                 return;
             }
             job_ended.await;
@@ -255,6 +265,9 @@ impl State {
     /// this frees. `usage` derives the state of the exhausted memory from the sum of the jobs. The
     /// caller holds the lock, so no slot can pass to another job in the meantime.
     fn relieve(&mut self, usage: impl Fn(u64) -> Usage) -> Option<u64> {
+        let release = self.release;
+        let usage =
+            |total| release.map_or(usage(total), |it| it.subtract_from(usage(total), total));
         let running = self.running_jobs();
         let jobs = Vec::from_iter(running.iter().map(Job::new));
         let judge = |size: fn(&Job) -> Estimate| {
@@ -265,22 +278,27 @@ impl State {
             }));
             let at_least = usage(demands.iter().map(|job| job.memory.min).sum());
             let at_most = usage(demands.iter().map(|job| job.memory.max).sum());
-            match (at_least.headroom(), at_most.headroom()) {
+            let verdict = match (at_least.headroom(), at_most.headroom()) {
                 (None, _) => at_least.verdict(&demands),
                 (Some(_), None) => Verdict::Unclear,
                 (Some(_), Some(_)) => Verdict::Spare,
-            }
+            };
+            (verdict, demands)
         };
-        let (verdict, _pauses) = match judge(Job::estimate) {
-            Verdict::Unclear => {
+        let ((verdict, demands), _pauses) = match judge(Job::estimate) {
+            (Verdict::Unclear, _) => {
                 // Without the pause, a job could reach the limit during the slow measurement.
                 let pauses = Vec::from_iter(jobs.iter().map(Job::pause));
                 (judge(Job::measure), pauses)
             }
-            verdict => (verdict, Vec::new()),
+            judged => (judged, Vec::new()),
         };
         let Verdict::Kill { slot, freed, reason } = verdict else { return None };
-        jobs[running.iter().position(|job| job.slot == slot)?].kill();
+        let index = running.iter().position(|job| job.slot == slot)?;
+        jobs[index].kill();
+        let total = demands.iter().map(|job| job.memory.max).sum();
+        let killed = Release::new(usage(total), total, demands[index].memory, Instant::now());
+        self.release = Some(killed.after(release));
         self.record_kill(slot, reason);
         Some(freed)
     }
@@ -305,10 +323,22 @@ mod tests {
         let fitting = guard.register(1, Reservation::Estimated(300), None);
         let large = guard.register(2, Reservation::Estimated(700), None);
         let _later = guard.register(3, Reservation::None, None);
-        assert!(fitting.leaves_earlier_jobs(250));
+        assert!(fitting.fits_beside_earlier_jobs(250));
         let mut wait = Box::pin(large.wait_for_earlier_jobs(250));
         assert!(wait.as_mut().now_or_never().is_none());
         drop(first);
         assert!(wait.now_or_never().is_some());
+    }
+
+    #[test]
+    fn later_job_waits_until_a_retry_leaves_it_a_share() {
+        let guard = MemoryGuard::start(1_000, None).unwrap();
+        let retry = guard.register(0, Reservation::Estimated(700), None);
+        let fitting = guard.register(1, Reservation::None, None);
+        let squeezed = guard.register(2, Reservation::None, None);
+        assert!(retry.fits_beside_earlier_jobs(250) && fitting.fits_beside_earlier_jobs(250));
+        assert!(!squeezed.fits_beside_earlier_jobs(250));
+        drop(retry);
+        assert!(squeezed.fits_beside_earlier_jobs(250));
     }
 }

@@ -31,6 +31,9 @@ pub(super) struct Usage {
     pub(super) threshold: u64,
     /// The size that users know, for messages.
     pub(super) limit: u64,
+    /// The agent's own usage, if the memory is shared with other programs, such as the containers
+    /// of the host's engine. With `None`, all memory outside the jobs is the agent's.
+    pub(super) agent: Option<u64>,
 }
 
 /// The memory that is set aside for a job, in bytes.
@@ -68,7 +71,7 @@ pub(super) enum Verdict {
         freed: u64,
         reason: OutOfMemory,
     },
-    /// Most of the memory belongs to no job, so no job is the cause.
+    /// No job is the cause: all are within their shares, or most of the memory belongs to no job.
     Spare,
     /// The estimates are too rough to decide. Exact measurements never have this result.
     Unclear,
@@ -85,12 +88,12 @@ struct Choice {
 impl Usage {
     /// The usage of memory whose limit the kernel enforces, so that the guard must act before it.
     pub(super) fn below_kernel_limit(used: u64, limit: u64) -> Self {
-        Self { used, threshold: limit - margin(limit), limit }
+        Self { used, threshold: limit - margin(limit), limit, agent: None }
     }
 
     /// The usage of the memory that the operator has given to jobs, all of which they may use.
     pub(super) const fn of_budget(used: u64, limit: u64) -> Self {
-        Self { used, threshold: limit, limit }
+        Self { used, threshold: limit, limit, agent: None }
     }
 
     /// Returns the bytes that are left, or `None` under pressure.
@@ -142,10 +145,12 @@ impl Usage {
         if unattributed > total {
             return None;
         }
-        let available = self.threshold.saturating_sub(unattributed);
+        // The memory of other programs must neither shrink the shares nor make a job too large.
+        let agent = self.agent.map_or(unattributed, |bytes| bytes.min(unattributed));
+        let available = self.threshold.saturating_sub(agent);
         let shares = shares(available, jobs.iter().map(|job| job.reservation));
         let excess = |index: &usize| i128::from(sizes[*index]) - i128::from(shares[*index]);
-        let index = (0..jobs.len()).max_by_key(excess)?;
+        let index = (0..jobs.len()).max_by_key(excess).filter(|index| excess(index) > 0)?;
         let is_too_large = is_too_large(sizes[index], available);
         Some(Choice { index, share: shares[index], is_too_large })
     }
@@ -275,6 +280,20 @@ mod tests {
         ] {
             assert_eq!(judge(1_010, jobs), expected, "{jobs:?}");
         }
+    }
+
+    #[test]
+    fn memory_of_other_programs_neither_shrinks_shares_nor_makes_a_job_too_large() {
+        let host = Usage { agent: Some(20 * MIB), ..Usage::of_budget(1_010 * MIB, 1_000 * MIB) };
+        let verdict = |sizes: [u64; 2]| {
+            host.verdict(&[0, 1].map(|slot| {
+                let bytes = sizes[slot as usize] * MIB;
+                Demand { slot, reservation: Free, memory: Estimate { min: bytes, max: bytes } }
+            }))
+        };
+        assert_eq!(verdict([480, 40]), Verdict::Spare);
+        let reason = OutOfMemory::Evicted { limit_mib: 1_000, used_mib: 600, share_mib: Some(490) };
+        assert_eq!(verdict([600, 5]), Verdict::Kill { slot: 0, freed: 600 * MIB, reason });
     }
 
     #[test]

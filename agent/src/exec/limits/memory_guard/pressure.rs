@@ -34,11 +34,12 @@ pub(super) fn run(shared: &Shared) {
             shared.changed.wait_for(&mut state, INTERVAL_MAX);
             continue;
         };
+        let now = Instant::now();
+        state.release.take_if(|release| release.is_over(usage, now));
         let Some(headroom) = usage.headroom() else {
             relieve(shared, &mut state, usage);
             continue;
         };
-        let now = Instant::now();
         if headroom < usage.used && now >= next_scoring {
             next_scoring = now + SCORE_INTERVAL;
             oom_score::favor_reservations(&state.running_jobs(), usage.threshold);
@@ -48,12 +49,16 @@ pub(super) fn run(shared: &Shared) {
 }
 
 fn relieve(shared: &Shared, state: &mut MutexGuard<'_, State>, usage: Usage) {
-    let grown = usage.used + GROWTH_BYTES_MAX;
-    let (timeout, interval, low) = match state.relieve(|_| usage) {
+    let (timeout, interval, low, baseline) = match state.relieve(|_| usage) {
         // Memory that is still being freed must not get a second job killed.
-        Some(freed) => (RELEASE_TIMEOUT, INTERVAL_MIN, usage.used.saturating_sub(freed / 2)),
-        None => (SPARE_TIMEOUT, SPARE_INTERVAL, 0),
+        Some(freed) => {
+            // The killed job kept growing while it was measured.
+            let used = shared.gauges.tightest().map_or(0, |now| now.used).max(usage.used);
+            (RELEASE_TIMEOUT, INTERVAL_MIN, used.saturating_sub(freed / 2), used)
+        }
+        None => (SPARE_TIMEOUT, SPARE_INTERVAL, 0, usage.used),
     };
+    let grown = baseline + GROWTH_BYTES_MAX;
     let is_unchanged = |now: Usage| now.headroom().is_none() && (low..grown).contains(&now.used);
     let deadline = Instant::now() + timeout;
     loop {
