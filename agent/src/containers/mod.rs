@@ -25,7 +25,7 @@ mod services;
 mod spec;
 mod user_helpers;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,7 +47,9 @@ use crate::network::JobNetwork;
 use cleanup::compose_project::{ComposeProject, ComposeProjects};
 pub(crate) use container::Container;
 use container::ContainerSpec;
-pub(crate) use engine_api::host_engine::{HostEngine, is_remote as is_remote_engine};
+pub(crate) use engine_api::host_engine::{
+    HostEngine, has_socket as has_engine_socket, is_remote as is_remote_engine,
+};
 use engine_api::network::NetworkRemovals;
 pub(crate) use engine_api::network::proxies;
 pub(crate) use engine_api::unix_socket::{listen_in, short_socket_path};
@@ -77,7 +79,7 @@ pub(crate) use user_helpers::{
 /// The default path at which Docker clients look for the engine's socket.
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// [`SOCKET`] without the symlink `/var/run`. For a slot's user, it links to the job's socket.
+/// [`SOCKET`] without the symlink `/var/run`. In a job, it links to the job's socket.
 pub(crate) const SOCKET_LINK: &str = "/run/docker.sock";
 
 /// Name of the job's own socket among its shared files.
@@ -597,6 +599,14 @@ impl JobContainers {
     }
 }
 
+/// Whether [`SOCKET_LINK`] leads to the job's own socket in the job's root.
+fn has_socket_link(workspace: &Workspace) -> bool {
+    workspace.namespaces().is_some_and(|namespaces| {
+        nix::fcntl::readlinkat(namespaces.root(), SOCKET_LINK.trim_start_matches('/'))
+            .is_ok_and(|target| target == workspace.shared_file(JOB_SOCKET))
+    })
+}
+
 fn unix_address(socket: &Path) -> String {
     format!("unix://{}", socket.display())
 }
@@ -613,19 +623,24 @@ impl JobContainers {
         Ok(self.own_address(workspace).unwrap_or_else(|| unix_address(&self.socket)))
     }
 
-    /// Returns the variables that point steps on the machine to the job's own socket, if it has one.
-    pub(crate) fn engine_variables(&self, workspace: &Workspace) -> Vec<(String, String)> {
-        let Some(address) = self.own_address(workspace) else { return Vec::new() };
-        let variables = ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone()));
+    /// Points steps on the machine to the job's own socket, if it has one.
+    pub(crate) fn set_engine_variables(
+        &self,
+        workspace: &Workspace,
+        environment: &mut BTreeMap<String, String>,
+    ) {
+        let Some(address) = self.own_address(workspace) else { return };
+        let [docker, podman] = ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone()));
         if self.private_engine.is_some() {
-            return variables
-                .into_iter()
-                .chain([LEGACY_BUILDER.map(str::to_owned).into()])
-                .collect();
+            environment.extend([docker, podman, LEGACY_BUILDER.map(str::to_owned).into()]);
+        } else if has_socket_link(workspace) {
+            // The variable would override `docker context use`, and a value from the agent's
+            // environment would bypass the proxy.
+            environment.remove(&docker.0);
+        } else {
+            // The machine's engine may be Docker, which the `podman` client cannot use.
+            environment.extend([docker]);
         }
-        // The machine's engine may be Docker, which the `podman` client cannot use.
-        let [docker, _podman] = variables;
-        vec![docker]
     }
 
     /// Returns the address of the job's own socket as steps see it, if they can connect to it.
@@ -637,8 +652,7 @@ impl JobContainers {
         if socket.as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
             return Some(unix_address(&socket));
         }
-        let is_linked = workspace.user().is_some() && workspace.namespaces().is_some();
-        is_linked.then(|| unix_address(Path::new(SOCKET_LINK)))
+        has_socket_link(workspace).then(|| unix_address(Path::new(SOCKET_LINK)))
     }
 
     /// Whether the job has a private engine.

@@ -110,6 +110,10 @@ fn route(server: &Server, addresses: &[IpAddr], files: &NameFiles) -> Option<Rou
     if addresses.iter().any(|address| address.is_unspecified() || LOCALHOST.contains(address)) {
         return Some(Route::localhost(server.port));
     }
+    // The agent makes the relayed connections, so the job's firewall rules do not apply to them.
+    // They must not lead to other machines, which a name can list next to a loopback address.
+    let is_local = |address: &IpAddr| address.is_loopback() || is_machine(server, files);
+    let on_host = Vec::from_iter(addresses.iter().copied().filter(is_local));
     let mut in_job = Vec::from_iter(addresses.iter().copied().filter(IpAddr::is_loopback));
     // In a job, the machine's name always resolves to the loopback interface.
     if is_machine(server, files)
@@ -117,8 +121,7 @@ fn route(server: &Server, addresses: &[IpAddr], files: &NameFiles) -> Option<Rou
     {
         in_job = LOCALHOST.into();
     }
-    (!in_job.is_empty() && !addresses.is_empty())
-        .then(|| Route::new(&in_job, addresses, server.port))
+    (!in_job.is_empty() && !on_host.is_empty()).then(|| Route::new(&in_job, &on_host, server.port))
 }
 
 fn is_machine(server: &Server, files: &NameFiles) -> bool {
@@ -159,6 +162,14 @@ mod tests {
         for url in ["http://forge:3000", "http://127.0.1.1:3000"] {
             assert_eq!(route_of(url).await, Some(Route::new(&address, &address, 3000)), "{url}");
         }
+    }
+
+    #[test]
+    fn name_with_a_loopback_address_is_not_relayed_to_its_other_addresses() {
+        let addresses = ["127.0.1.1", "192.0.2.1"].map(|address| address.parse().unwrap());
+        let server = parse("http://mixed.example:81").unwrap();
+        let expected = Route::new(&addresses[..1], &addresses[..1], 81);
+        assert_eq!(route(&server, &addresses, &NameFiles::default()), Some(expected));
     }
 
     #[tokio::test]

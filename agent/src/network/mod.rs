@@ -10,6 +10,7 @@
 mod addresses;
 mod firewall;
 mod job_network;
+mod job_owners;
 mod loopback_urls;
 mod name_files;
 mod netlink;
@@ -24,6 +25,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nix::unistd::geteuid;
 use steading_base::off_thread;
 use tokio::sync::OnceCell;
 
@@ -31,6 +33,7 @@ use crate::exec::isolation::Namespaces;
 pub(crate) use addresses::listen_for_jobs;
 use firewall::{Firewall, Jobs};
 pub use job_network::JobNetwork;
+use job_owners::JobOwners;
 use name_files::NameFiles;
 pub(crate) use relay::{Forward, Transport};
 use routing::Routing;
@@ -59,6 +62,8 @@ pub(crate) struct Networks {
     setting: NetworkSetting,
     urls: Vec<String>,
     guards_host_engine: bool,
+    /// `None` if jobs run as the agent's user.
+    owners: Option<JobOwners>,
     backend: OnceCell<Backend>,
     shared_guard: OnceCell<Firewall>,
 }
@@ -83,9 +88,15 @@ impl Networks {
             setting,
             urls,
             guards_host_engine,
+            owners: None,
             backend: OnceCell::new(),
             shared_guard: OnceCell::new(),
         }
+    }
+
+    /// Sets the IDs that the agent has reserved for its slots.
+    pub(crate) fn with_users(self, users: Range<u32>) -> Self {
+        Self { owners: JobOwners::new(users), ..self }
     }
 
     /// Returns the files that configure name resolution in a job, with their contents. Unless the
@@ -115,7 +126,7 @@ impl Networks {
             (Some(stack), _) => stack,
             (None, Backend::Veth(veth)) => veth.connect(namespaces).await.map(|()| None)?,
             (None, Backend::UserMode(stack)) => {
-                Some(stack.start(namespaces, &self.blocked()).await?)
+                Some(stack.start(namespaces, &self.blocked(), self.stack_group()).await?)
             }
         };
         let network = JobNetwork::own(namespaces.clone(), stack).await?;
@@ -126,20 +137,23 @@ impl Networks {
         Ok(network)
     }
 
-    /// Blocks metadata servers for jobs that use the host's network with the UIDs `users`.
-    /// Calling it again does nothing.
-    ///
-    /// # Errors
-    ///
-    /// The agent may not change the host's firewall.
-    pub(crate) async fn guard_shared_network(&self, users: Range<u32>) -> io::Result<()> {
+    /// Blocks metadata servers for jobs that use the host's network, directly or through a
+    /// user-mode stack. Returns whether the block is in force, and logs a failure. The block does
+    /// not cover the agent's own UID. Calling it again does nothing.
+    pub(crate) async fn guard_shared_network(&self) -> bool {
         let (blocked, engine) = (self.blocked(), self.guards_host_engine);
-        if blocked.is_empty() {
-            return Ok(());
-        }
-        let install = move || Firewall::install(&Jobs::OnHost(users), &blocked, engine);
+        let Some(owners) = self.owners.clone().filter(|_| !blocked.is_empty()) else {
+            return false;
+        };
+        let install = move || Firewall::install(&Jobs::OnHost(owners), &blocked, engine);
         let installed = self.shared_guard.get_or_try_init(|| off_thread(install)).await;
-        installed.map(drop).map_err(context("block metadata servers"))
+        if let Err(error) = &installed {
+            tracing::warn!(
+                %error,
+                "cannot change the firewall, so jobs may be able to reach a cloud metadata server"
+            );
+        }
+        installed.is_ok()
     }
 
     /// Returns the name of the backend, once one has been chosen.
@@ -170,9 +184,15 @@ impl Networks {
             Err(error) => format!("veth: {error}"),
         };
         for stack in Stack::ALL {
-            match stack.start_and_verify(namespaces, &blocked).await {
+            match stack.start_and_verify(namespaces, &blocked, self.stack_group()).await {
                 Ok(running) => {
-                    tracing::debug!(reasons, "jobs use a user-mode network stack");
+                    // The fallback is the normal case for other users.
+                    if geteuid().is_root() {
+                        tracing::info!(reasons, "jobs connect through {}", stack.program());
+                    } else {
+                        tracing::debug!(reasons, "jobs connect through {}", stack.program());
+                    }
+                    self.guard_shared_network().await;
                     return Ok((Backend::UserMode(stack), Some(running)));
                 }
                 Err(error) => reasons += &format!("; {}: {error}", stack.program()),
@@ -182,6 +202,10 @@ impl Networks {
             "cannot connect a job's network ({reasons}); install the package `passt` or \
              `slirp4netns`, and allow this user to open /dev/net/tun"
         )))
+    }
+
+    fn stack_group(&self) -> Option<u32> {
+        self.owners.as_ref().map(|owners| owners.stack_group)
     }
 
     fn blocked(&self) -> Vec<IpAddr> {

@@ -1,8 +1,9 @@
 //! Connects a job through a user-mode network stack, which needs no privileges on the host.
 //!
 //! The stack creates a tap interface in the job's network, and makes the job's connections with
-//! ordinary sockets of the host. It has no firewall, so metadata servers are blocked only by routes
-//! inside the job's network.
+//! ordinary sockets of the host. Routes inside the job's network block metadata servers. Root in a
+//! job can delete those routes, so a root agent runs the stack with a GID that the host's firewall
+//! blocks as well.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,6 +12,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use nix::unistd::{getegid, geteuid};
 use steading_base::off_thread;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -61,13 +63,15 @@ impl Stack {
         }
     }
 
-    /// Starts the stack, and waits until the job has a default route.
+    /// Starts the stack, and waits until the job has a default route. `group` is the stack's GID,
+    /// which only root can choose.
     pub(super) async fn start(
         self,
         namespaces: &Namespaces,
         blocked: &[IpAddr],
+        group: Option<u32>,
     ) -> io::Result<RunningStack> {
-        let mut running = self.spawn(namespaces.init())?;
+        let mut running = self.spawn(namespaces.init(), group)?;
         let (job, blocked) = (Routing::of_job(namespaces).await?, blocked.to_vec());
         let configure = async {
             while job.uplink().is_none() {
@@ -90,8 +94,9 @@ impl Stack {
         self,
         namespaces: &Namespaces,
         blocked: &[IpAddr],
+        group: Option<u32>,
     ) -> io::Result<RunningStack> {
-        let mut running = self.start(namespaces, blocked).await?;
+        let mut running = self.start(namespaces, blocked, group).await?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = (HOST_LOOPBACK, listener.local_addr()?.port()).into();
         let connect = async {
@@ -100,11 +105,16 @@ impl Stack {
         running.supervise(connect).await.map(|()| running)
     }
 
-    fn spawn(self, init: u32) -> io::Result<RunningStack> {
-        let mut watchdog = Command::new("/bin/sh")
+    fn spawn(self, init: u32, group: Option<u32>) -> io::Result<RunningStack> {
+        let root_group = geteuid().is_root().then(|| group.unwrap_or_else(|| getegid().as_raw()));
+        let mut command = Command::new("/bin/sh");
+        if let Some(group) = root_group {
+            command.gid(group);
+        }
+        let mut watchdog = command
             .args(["-c", WATCHDOG, "sh"])
             .arg(self.find()?)
-            .args(self.arguments(init, has_own_users(init)?, nix::unistd::geteuid().is_root()))
+            .args(self.arguments(init, has_own_users(init)?, root_group))
             .env_clear()
             .current_dir("/")
             .process_group(0)
@@ -126,10 +136,10 @@ impl Stack {
     }
 
     /// Returns the arguments for the network of the process `init`. Root needs no user namespace to
-    /// configure that network.
-    fn arguments(self, init: u32, has_own_users: bool, is_root: bool) -> Vec<String> {
+    /// configure that network. `root_group` is the stack's GID if the agent is root.
+    fn arguments(self, init: u32, has_own_users: bool, root_group: Option<u32>) -> Vec<String> {
         let (users, network) = (format!("/proc/{init}/ns/user"), format!("/proc/{init}/ns/net"));
-        let joins_users = has_own_users && !is_root;
+        let joins_users = has_own_users && root_group.is_none();
         let line = match self {
             Self::Pasta => format!(
                 "--foreground --quiet --config-net --ipv4-only --mtu {MTU} \
@@ -137,7 +147,7 @@ impl Stack {
                  --gateway {HOST_LOOPBACK} --tcp-ports none --udp-ports none --tcp-ns none \
                  --udp-ns none --no-netns-quit --netns {network} {} {}",
                 if joins_users { format!("--userns {users}") } else { "--netns-only".to_owned() },
-                if is_root { "--runas 0" } else { "" },
+                root_group.map(|group| format!("--runas 0:{group}")).unwrap_or_default(),
             ),
             Self::Slirp4netns => format!(
                 "--configure --disable-dns --mtu={MTU} --cidr={USER_MODE_SUBNET}/24 \

@@ -94,6 +94,11 @@ pub(crate) fn is_remote() -> bool {
     candidate_sockets().is_err()
 }
 
+/// Whether a socket exists at which an engine may listen.
+pub(crate) fn has_socket() -> bool {
+    candidate_sockets().is_ok_and(|sockets| sockets.iter().any(|socket| socket.exists()))
+}
+
 /// Returns the socket paths to try.
 fn candidate_sockets() -> Result<Vec<PathBuf>, String> {
     let Some(host) = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()) else {

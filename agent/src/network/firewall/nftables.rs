@@ -55,6 +55,8 @@ pub(super) enum Field {
     OutputGroup,
     /// The UID that owns the sending socket.
     User,
+    /// The GID that owns the sending socket.
+    Group,
     Protocol,
     DestinationPort,
     SourceIpv4,
@@ -210,6 +212,7 @@ impl Rule {
             Field::InputGroup => self.load_meta(MetaKeys::Iifgroup),
             Field::OutputGroup => self.load_meta(MetaKeys::Oifgroup),
             Field::User => self.load_meta(MetaKeys::Skuid),
+            Field::Group => self.load_meta(MetaKeys::Skgid),
             Field::Protocol => self.load_meta(MetaKeys::L4Proto),
             Field::DestinationPort => self.load_payload(PayloadBase::TransportHeader, 2, 2),
             Field::SourceIpv4 => self.load_payload(PayloadBase::NetworkHeader, 12, 4),

@@ -5,7 +5,6 @@
 
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr};
-use std::ops::Range;
 
 use netlink_bindings::nftables::{RejectTypes, VerdictCode};
 use nix::libc::{
@@ -16,6 +15,7 @@ use nix::libc::{
 
 use super::nftables::{Field, Hook, Rule, Table, Transaction};
 use crate::network::addresses::{HOST_LOOPBACK, MIRROR, Subnet};
+use crate::network::job_owners::JobOwners;
 use crate::network::name_files::DNS_PORT;
 
 /// The starts of the names of the bridges that Docker and Podman create.
@@ -33,8 +33,8 @@ const REFUSE: &str = "refuse";
 #[derive(Debug)]
 pub(in crate::network) enum Jobs {
     BehindVeth,
-    /// In the host's network, with these UIDs.
-    OnHost(Range<u32>),
+    /// In the host's network, or behind a user-mode stack that is in the host's network.
+    OnHost(JobOwners),
 }
 
 /// The parameters of an agent's rules.
@@ -55,7 +55,7 @@ impl Rules<'_> {
         let mut changes = Transaction::new();
         for family in [NFPROTO_IPV4].into_iter().chain(has_ipv6.then_some(NFPROTO_IPV6)) {
             match jobs {
-                Jobs::OnHost(users) => self.add_shared_table(&mut changes, family, users),
+                Jobs::OnHost(owners) => self.add_shared_table(&mut changes, family, owners),
                 Jobs::BehindVeth if family == NFPROTO_IPV4 => self.add_ipv4_table(&mut changes),
                 Jobs::BehindVeth => self.add_ipv6_table(&mut changes),
             }
@@ -127,11 +127,13 @@ impl Rules<'_> {
     }
 
     /// Adds a table that only guards metadata servers, for jobs that use the host's network.
-    fn add_shared_table(&self, changes: &mut Transaction, family: i32, users: &Range<u32>) {
+    fn add_shared_table(&self, changes: &mut Transaction, family: i32, owners: &JobOwners) {
         let table = self.add_table(changes, family);
         let output = hook(c"filter", NF_INET_LOCAL_OUT, NF_IP_PRI_FILTER);
-        let from_job = Rule::default().when_user(users).jump(METADATA);
-        changes.add_chain(&table, "output", output, [from_job]);
+        let users = owners.users.iter().map(|users| Rule::default().when_user(users));
+        let stack = Rule::default().when(Field::Group, owners.stack_group.to_ne_bytes());
+        let from_jobs = users.chain([stack]).map(|rule| rule.jump(METADATA));
+        changes.add_chain(&table, "output", output, from_jobs);
         let forward = hook(c"filter", NF_INET_FORWARD, NF_IP_PRI_FILTER);
         changes.add_chain(&table, "forward", forward, self.engine_rules());
     }

@@ -178,14 +178,6 @@ impl Agent {
     }
 }
 
-/// Returns the environment variables that point steps on the machine to the job's engine.
-pub(crate) fn engine_variables(
-    containers: &JobContainers,
-    workspace: &Workspace,
-) -> Vec<(String, String)> {
-    containers.engine_variables(workspace)
-}
-
 /// Starts the job's containers, and makes the steps' user the owner of the job's directories. As on
 /// GitHub, this appears as a separate stage of the job.
 pub(crate) async fn start_containers(

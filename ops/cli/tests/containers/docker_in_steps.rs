@@ -14,7 +14,8 @@ const SCRIPT: &str = r#"
 echo workspace > file; mkdir /tmp/x; echo tmp > /tmp/x/file; echo home > ~/file
 mounts="-v $PWD:/w -v /tmp/x:/t --mount type=bind,source=$HOME,target=/h"
 echo mounts: $(echo input | docker run --rm -i $mounts IMAGE cat /w/file /t/file /h/file -)
-docker run --rm -v /var/run/docker.sock:/a -v "${DOCKER_HOST#unix://}:/b" IMAGE test -S /a -a -S /b
+address=${DOCKER_HOST:-unix:///run/docker.sock}
+docker run --rm -v /var/run/docker.sock:/a -v "${address#unix://}:/b" IMAGE test -S /a -a -S /b
 id=$(docker run -d -p PORT:80 IMAGE busybox httpd -f -h /etc)
 trap 'docker rm -f $id' EXIT
 fetch() { curl -fsS --noproxy '*' "$@" http://127.0.0.1:PORT/where; }
@@ -76,6 +77,18 @@ fn slot_user_reaches_an_engine_whose_socket_it_cannot_open() {
     drop(engine.run_with(&place, "", &steps));
     let submit = ["submit", "ci.yml", "--source", "src", "--wait", "--verbose"];
     assert_step_succeeded(place.run(&[&submit[..], &["--coordinator", &endpoint]].concat()), 1);
+}
+
+#[test]
+fn step_can_select_another_docker_context() {
+    let Some(engine) = engine() else { return };
+    let place = TestDir::empty();
+    let script = r#"docker version
+        docker context create other --docker "host=unix://$RUNNER_TEMP/absent.sock"
+        docker context use other
+        docker version 2>&1 | grep absent.sock"#;
+    let steps = format!("- {}", serde_json::json!({ "run": script }));
+    CommandOutput::of(engine.run_with(&place, "", &steps).output().unwrap()).assert_exit(0);
 }
 
 #[test]

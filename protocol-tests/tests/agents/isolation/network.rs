@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use steading_capabilities::tool;
-use steading_protocol_tests::job_isolation::{JOB_PROCESS, has_job_networks, host_pid};
+use steading_protocol_tests::job_isolation::{
+    JOB_PROCESS, has_disposable_roots, has_job_networks, host_pid,
+};
 use steading_protocol_tests::network_namespaces::Network;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{Farm, Process, poll_until, wait_for, wait_for_lines};
@@ -56,6 +58,18 @@ refused try "$METADATA""#;
 /// The policy that Docker sets on its host.
 const DROP_FORWARDED_PACKETS: &str = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
 
+/// A rule that the agent cannot override, as with firewalld.
+const REFUSE_FORWARDING: &str = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; }; add rule ip filter FORWARD drop";
+
+/// Root in the job either does not exist, or is blocked like the job's user.
+const ROOT_IS_BLOCKED: &str = r#"
+expect "$INTERNET" internet
+refused try "$METADATA"
+if sudo -n true; then
+  test "$(sudo curl -sS --noproxy '*' -m 60 "$INTERNET")" = internet
+  refused sudo curl -s --noproxy '*' -m 1 "$METADATA"
+fi"#;
+
 #[test]
 fn twenty_legs_serve_one_port_at_once_and_each_reaches_only_its_own_server() {
     let Some(site) = Site::start() else { return };
@@ -75,6 +89,35 @@ fn jobs_reach_the_internet_and_the_host_but_not_the_metadata_server() {
 fn jobs_connect_although_the_host_drops_forwarded_packets() {
     if let Some(nft) = tool("STEADING_NFT", "nft") {
         check_outbound_connections(Some(nft));
+    }
+}
+
+#[test]
+fn root_in_a_job_on_the_hosts_network_cannot_reach_the_metadata_server() {
+    let Some(site) = Site::start() else { return };
+    let (_servers, metadata) = (site.serve_outside(), site.address("metadata"));
+    let options = ["--network=shared", "--metadata-address", &metadata];
+    let _agent = site.start_agent(1, &options, &[]);
+    assert_succeeds(&site.farm, &site.submit(&site.job(ROOT_IS_BLOCKED)));
+    site.assert_host_reaches_metadata();
+}
+
+#[test]
+fn root_in_a_job_behind_a_user_mode_stack_cannot_reach_the_metadata_server() {
+    let Some(nft) = tool("STEADING_NFT", "nft") else { return };
+    for (variable, name) in [("STEADING_PASTA", "pasta"), ("STEADING_SLIRP4NETNS", "slirp4netns")] {
+        let Some(stack) = tool(variable, name) else { continue };
+        let Some(site) = has_disposable_roots(STEAD.as_ref()).then(Site::start).flatten() else {
+            return;
+        };
+        stdout_of(&mut site.on_agent_node(&nft, &[REFUSE_FORWARDING]));
+        let (_servers, metadata) = (site.serve_outside(), site.address("metadata"));
+        let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", stack.parent().unwrap().display());
+        let _agent = site.start_agent(1, &["--metadata-address", &metadata], &[("PATH", &path)]);
+        let script = format!("sudo ip route del unreachable $METADATA{ROOT_IS_BLOCKED}");
+        assert_succeeds(&site.farm, &site.submit(&site.job(&script)));
+        assert!(site.farm.farm().log(AGENT).contains("jobs connect through"), "{name}");
+        site.assert_host_reaches_metadata();
     }
 }
 
@@ -122,10 +165,9 @@ fn check_outbound_connections(nft: Option<PathBuf>) {
         stdout_of(&mut site.on_agent_node(nft, &[DROP_FORWARDED_PACKETS]));
     }
     let [internet, metadata] = ["internet", "metadata"].map(|node| site.address(node));
+    let _outside = site.serve_outside();
     let _servers = [
         site.serve(AGENT, &["dns_server.pl", "127.0.0.53:53", "internet.example", &internet]),
-        site.serve("internet", &["http_server.pl", "0.0.0.0:80", "internet"]),
-        site.serve("metadata", &["http_server.pl", "0.0.0.0:80", "metadata"]),
         site.serve(AGENT, &["http_server.pl", "127.0.0.1:8001", "unlisted"]),
         site.serve(AGENT, &["http_server.pl", "127.0.0.1:8002", "forwarded"]),
         site.serve(AGENT, &["http_server.pl", "127.0.0.1:8003", "proxy"]),
@@ -196,6 +238,18 @@ impl Site {
             farm.start_command("servers", farm.command(node, "perl".as_ref(), args), false);
         wait_for(&format!("{args:?} to listen"), || count() > before);
         server
+    }
+
+    /// Starts the mocks of the internet and of the metadata server.
+    fn serve_outside(&self) -> [Process; 2] {
+        ["internet", "metadata"]
+            .map(|node| self.serve(node, &["http_server.pl", "0.0.0.0:80", node]))
+    }
+
+    /// Asserts that the agent's user can still use the metadata server.
+    fn assert_host_reaches_metadata(&self) {
+        let args = ["-sS", "--noproxy", "*", "-m", "60", &self.address("metadata")];
+        assert_eq!(stdout_of(&mut self.on_agent_node("curl", &args)), "metadata");
     }
 
     fn job(&self, script: &str) -> Value {
