@@ -152,7 +152,7 @@ async fn a_cancelled_job_still_runs_what_always_runs() {
         when("cancelled()", "echo cleaning"),
         when("always()", "true"),
     ]);
-    job.cancel_when = Some("t/ready");
+    job.cancel_when = Some("_temp/ready");
     let ended = job.check("cancelled skipped success success").await;
     assert_eq!(ended.end.conclusion, Conclusion::Cancelled);
     assert_eq!(ended.log(2), "cleaning\n");
@@ -168,7 +168,7 @@ async fn timeouts_pause_while_the_job_is_frozen() {
     let mut job = job(vec![run_step(&write), action]);
     job.spec.timeout_ms = 6_000;
     // Freeze for longer than the job's timeout.
-    job.frozen_when = Some(("t/ready", Duration::from_secs(7)));
+    job.frozen_when = Some(("_temp/ready", Duration::from_secs(7)));
     let ended = job.check("success success").await;
     assert!(ended.log(1).ends_with("\ndone\n"), "{}", ended.log(1));
 }

@@ -7,6 +7,11 @@ use steading_capabilities::skip;
 
 use crate::test_farm::{Farm, Process, wait_for};
 
+/// Unmounts everything below the system directories, and then runs its arguments. The kernel would
+/// lock those mounts in the user namespace, whereas a container runtime creates them inside it.
+const UNMOUNT: &str = r#"findmnt --list --noheadings --output TARGET | grep -E '^/(etc|opt|usr|var)/' |
+  xargs --no-run-if-empty --delimiter '\n' umount --lazy --quiet; exec "$@""#;
+
 /// Waits for the ID maps, and then runs its arguments with an empty `/run`.
 const ENTER: &str =
     r#"until grep -q . /proc/self/gid_map; do :; done; mount -t tmpfs tmpfs /run && exec "$@""#;
@@ -23,7 +28,8 @@ pub fn spawn(farm: &Farm, name: &str, namespaces: &[&str], args: &[&str]) -> Opt
         skip("namespaces", "there are no user namespaces");
         return None;
     }
-    let mut command = farm.command(name, Path::new("unshare"), &unshare);
+    let mut command = farm.command(name, Path::new("unshare"), &["--mount"]);
+    command.args(["sh", "-c", UNMOUNT, "sh", "unshare"]).args(unshare);
     command.args(namespaces).args(["sh", "-c", ENTER, "sh"]).arg(farm.program()).args(args);
     let process = farm.start_command(name, command, false);
     let map = |kind: &str| format!("/proc/{}/{kind}_map", process.pid());

@@ -5,6 +5,7 @@
 //! job can delete those routes, so a root agent runs the stack with a GID that the host's firewall
 //! blocks as well.
 
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::MetadataExt as _;
@@ -119,7 +120,8 @@ impl Stack {
             .current_dir("/")
             .process_group(0)
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            // See `arguments`. The stacks print nothing there.
+            .stdout(File::open(format!("/proc/{init}/ns/net"))?)
             .stderr(Stdio::piped())
             .spawn()?;
         let mut messages = JoinSet::new();
@@ -140,6 +142,10 @@ impl Stack {
     fn arguments(self, init: u32, has_own_users: bool, root_group: Option<u32>) -> Vec<String> {
         let (users, network) = (format!("/proc/{init}/ns/user"), format!("/proc/{init}/ns/net"));
         let joins_users = has_own_users && root_group.is_none();
+        // As root, pasta drops the capabilities that it needs to look into a privileged init, so it
+        // gets the namespace as its standard output.
+        let is_passed = self == Self::Pasta && root_group.is_some();
+        let network = if is_passed { "/proc/self/fd/1".to_owned() } else { network };
         let line = match self {
             Self::Pasta => format!(
                 "--foreground --quiet --config-net --ipv4-only --mtu {MTU} \

@@ -250,8 +250,6 @@ pub enum SupervisorError {
     },
     #[error("cannot start `{program}`: {reason}")]
     NotStarted { program: String, reason: String },
-    #[error("{0}")]
-    NotIsolated(String),
     #[error("lost the connection to the supervisor process")]
     Gone(#[source] io::Error),
     #[error("unexpected message from the supervisor process: {what}")]

@@ -219,7 +219,6 @@ pub async fn run_until(
             agent.sweep_containers().await;
             if agent.config.isolation.enabled {
                 prepare_first_slot(&agent, None).await;
-                agent.record_isolation();
             }
             tokio::select! {
                 () = agent.wait_for_first_checks() => (),
@@ -256,8 +255,8 @@ pub async fn run_until(
     let watch_engine = served.run_until_cancelled(Box::pin(agent.watch_engine()));
     let keep_warm = cluster.watch_leadership(served.clone());
     let checks = served.run_until_cancelled(checks);
-    let prepare = Box::pin(keep_prepared(&agent, &stop));
-    let (ended, _, _, gone, _, _, ()) =
+    let prepare = served.run_until_cancelled(Box::pin(keep_prepared(&agent)));
+    let (ended, _, _, gone, _, _, _) =
         tokio::join!(serve, depart, keep_warm, keep_room, watch_engine, checks, prepare);
     ended.and(gone.map_or(Ok(()), Err))
 }
@@ -448,15 +447,20 @@ impl Agent {
 
     /// Returns the variables that steps inherit from the agent.
     fn inherited_now(&self) -> BTreeMap<String, String> {
-        match self.config.user {
+        let mut environment = match self.config.user {
             // Recompute the environment, because the set of `PATH` directories that are safe for
             // job users can change.
             RunAs::PerSlotUid { .. } => inherited(&self.config),
             RunAs::SelfUser | RunAs::SelfInNewHome { .. } => self.inherited.clone(),
+        };
+        if let Some(dir) = &self.sudo_stub_dir {
+            let path = environment.remove("PATH").unwrap_or_default();
+            environment.insert("PATH".to_owned(), format!("{}:{path}", dir.display()));
         }
+        environment
     }
 
-    /// Returns the `PATH` that steps inherit from the agent.
+    /// Returns the `PATH` that every step starts with.
     fn step_path(&self) -> String {
         self.inherited_now().remove("PATH").unwrap_or_default()
     }
@@ -467,10 +471,6 @@ impl Agent {
         if workspace.has_home() {
             let home = workspace.step_paths().home.to_string_lossy().into_owned();
             environment.insert("HOME".to_owned(), home);
-        }
-        if let Some(folder) = &self.sudo_stub_dir {
-            let path = environment.remove("PATH").unwrap_or_default();
-            environment.insert("PATH".to_owned(), format!("{}:{path}", folder.display()));
         }
         environment.insert(TRACKING_VARIABLE.to_owned(), self.data_dir.tracking(slot));
         environment

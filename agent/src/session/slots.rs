@@ -161,6 +161,7 @@ impl Slots {
 
     /// Stops all supervisors and their processes.
     pub(super) async fn stop(&self) {
+        self.permits.close();
         let mut slots = std::mem::take(&mut self.state.lock().free);
         slots.extend(self.take_retired());
         futures_util::future::join_all(slots.iter_mut().map(Slot::discard)).await;

@@ -67,7 +67,8 @@ fn what_did_not_change_is_not_executed_again() {
     }
     place.check("every file touched", 0, 4);
 
-    let elsewhere = place.dir.path().join("else/where");
+    // Without a remote, the directory's name is the repository's, and so part of the workspace path.
+    let elsewhere = place.dir.path().join("elsewhere").join(place.project.file_name().unwrap());
     copy(&place.project, &elsewhere);
     let home = place.dir.path().join("another home");
     std::fs::create_dir(&home).expect("make a home");

@@ -270,11 +270,15 @@ impl Engine {
             Ok(supervisor) => supervisor,
             Err(error) => return failed(&error.to_string()),
         };
-        match supervisor.isolate(self.namespaces()).await {
+        let isolated = match supervisor.isolate(self.namespaces()).await {
+            Ok(isolated) => isolated.map_err(|failure| failure.to_string()),
+            Err(error) => Err(format_error_chain(&error)),
+        };
+        match isolated {
             Ok(namespaces) => self.init.get_or_init(|| namespaces.init()),
-            Err(error) => {
+            Err(why) => {
                 let _ = supervisor.stop().await;
-                return failed(&format_error_chain(&error));
+                return failed(&why);
             }
         };
         network.forward_urls(blocking(registries::configured_urls).await.unwrap_or_default()).await;

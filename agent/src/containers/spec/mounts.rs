@@ -26,10 +26,13 @@ pub(crate) struct ActionMount {
 }
 
 impl ActionMount {
-    /// Creates a mount for a directory that has the same path for the engine and for the job's
-    /// steps.
-    pub(crate) fn new(folder: &str, inside: &str) -> Self {
-        Self { outside: folder.into(), seen: folder.into(), inside: inside.to_owned() }
+    /// Creates a mount for the directory that the job's steps see at `seen`.
+    pub(crate) fn new(workspace: &Workspace, seen: &Path, inside: &str) -> Self {
+        Self {
+            outside: workspace.host_path(seen),
+            seen: seen.to_owned(),
+            inside: inside.to_owned(),
+        }
     }
 
     /// Returns the mounts that GitHub's runner gives to a Docker action.
@@ -43,11 +46,7 @@ impl ActionMount {
             (&seen.temp, TEMP),
             (&seen.files, DOCKER_ACTION_FILE_COMMANDS),
         ];
-        let place = |(seen, inside): (&PathBuf, &str)| {
-            let outside = workspace.host_path(seen);
-            Self { outside, seen: seen.clone(), inside: inside.to_owned() }
-        };
-        places.map(place).into()
+        places.map(|(seen, inside)| Self::new(workspace, seen, inside)).into()
     }
 }
 
@@ -78,11 +77,7 @@ pub(crate) fn to_step_path(workspace: &Workspace, path: &Path) -> PathBuf {
 /// the engine's socket.
 pub(crate) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> Vec<Mount> {
     // Mount the job's directory as a whole, because `rename` and hard links do not cross mounts.
-    // The shared files get a mount of their own, so that the container cannot replace them.
-    let [shared_files, ..] = workspace.container_mount_dirs();
-    let dirs = [workspace.root(), &shared_files];
-    let mut mounts = Vec::from(dirs.map(|dir| mount(dir, &text(dir))));
-    mounts.push(mount(socket, SOCKET));
+    let mut mounts = vec![mount(workspace.root(), &text(workspace.root())), mount(socket, SOCKET)];
     if let Some((_, name)) = repository.split_once('/') {
         mounts.push(mount(&workspace.dir(), &format!("/__w/{name}/{name}")));
         mounts.push(mount(&workspace.host_path(&workspace.step_paths().home), "/github/home"));

@@ -17,8 +17,7 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::handle::Overlay;
-use super::spec::Spec;
+use super::spec::{Overlay, Spec};
 use crate::exec::spawn::Status;
 use crate::process::Command;
 
@@ -46,7 +45,7 @@ pub(super) struct Setup {
 pub(super) enum Request {
     /// Starts a process, with the three attached descriptors as its standard streams. Its process
     /// group is killed if the connection closes before the process has exited.
-    Spawn(Command),
+    Spawn { command: Command, umask: Option<u32> },
     /// Signals the process group that this connection started.
     Signal(i32),
     /// Creates a socket in the job's network namespace.
@@ -63,13 +62,31 @@ pub(super) enum Reply {
     /// The request has succeeded. The new socket, or a pidfd for the new process, is attached.
     Created,
     Exited(Status),
-    Failed(String),
+    Failed(Failure),
+}
+
+/// An I/O error in a form that can be sent to another process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    message: String,
+    /// Whether the host was short of a resource, so that a later attempt may succeed.
+    pub(crate) is_temporary: bool,
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, TimedOut, WouldBlock};
+        let kinds = [OutOfMemory, QuotaExceeded, StorageFull, TimedOut, WouldBlock];
+        let is_temporary = kinds.contains(&error.kind());
+        error.downcast().unwrap_or_else(|error| Self { message: error.to_string(), is_temporary })
+    }
 }
 
 impl Reply {
     pub(super) fn into_result(self) -> io::Result<Self> {
         match self {
-            Self::Failed(why) => Err(io::Error::other(why)),
+            Self::Failed(failure) => Err(io::Error::other(failure)),
             reply => Ok(reply),
         }
     }

@@ -12,7 +12,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use steading_base::blocking;
 
 use super::channel::{Channel, Reply, Request};
-use super::spec::{Network, Spec};
+use super::spec::{Network, Overlay, Spec};
 
 /// A handle to a job's namespaces. Clones share the open descriptors, which keep the job's mounts
 /// and network interfaces alive, so drop all of them when the job ends.
@@ -26,15 +26,6 @@ struct Inner {
     root: File,
     network: Option<File>,
     overlays: Vec<Overlay>,
-}
-
-/// A directory in which a job's changes are discarded.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Overlay {
-    /// The directory's path, which is the same for the job and on the host.
-    pub path: PathBuf,
-    /// The upper directory of the overlay file system, which holds the job's changes.
-    pub changes: PathBuf,
 }
 
 impl Namespaces {

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use steading_cas::remove_tree;
 
 use super::channel::{Channel, Reply, Request, Setup};
-use super::handle::Overlay;
-use super::spec::Spec;
+use super::spec::{Overlay, Spec};
 use super::{CONTROL_SOCKET, REPLY_TIMEOUT, SUB_COMMAND, cannot};
 use crate::exec::spawn::{Status, THIS_PROGRAM};
 use crate::process::{Command, TRACKING_VARIABLE};
@@ -82,18 +81,26 @@ impl InitProcess {
     }
 
     /// Starts `command` in the job's namespaces, and returns its process ID on the host.
+    ///
+    /// # Errors
+    ///
+    /// The outer error means that init is gone or does not respond. The inner error means that the
+    /// command cannot be started.
     pub(crate) fn spawn(
         &self,
         command: &Command,
         streams: &[OwnedFd; 3],
-    ) -> io::Result<(Pid, RemoteChild)> {
-        let channel = Channel::connect(&self.dir.join(CONTROL_SOCKET))
-            .map_err(cannot("reach the job's init process"))?;
-        channel.set_timeout(REPLY_TIMEOUT)?;
-        channel.send(&Request::Spawn(command.clone()), &streams.each_ref().map(AsFd::as_fd))?;
-        let (reply, pidfd) = channel.receive::<Reply>()?;
-        reply.into_result()?;
-        Ok((pidfd.first().and_then(pid_of).unwrap_or(NO_PROCESS), RemoteChild(channel)))
+    ) -> io::Result<io::Result<(Pid, RemoteChild)>> {
+        let ask = || {
+            let channel = Channel::connect(&self.dir.join(CONTROL_SOCKET))?;
+            channel.set_timeout(REPLY_TIMEOUT)?;
+            let request = Request::Spawn { command: command.clone(), umask: None };
+            channel.send(&request, &streams.each_ref().map(AsFd::as_fd))?;
+            channel.receive::<Reply>().map(|reply| (reply, channel))
+        };
+        let ((reply, pidfd), channel) = ask().map_err(cannot("reach the job's init process"))?;
+        let pid = pidfd.first().and_then(pid_of).unwrap_or(NO_PROCESS);
+        Ok(reply.into_result().map(|_| (pid, RemoteChild(channel))))
     }
 
     fn exchange(&self, setup: &Setup) -> io::Result<Reply> {

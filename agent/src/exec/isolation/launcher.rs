@@ -11,8 +11,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::unistd::{getegid, geteuid};
+use nix::unistd::{getegid, geteuid, seteuid};
 use rustix::thread::{
     CapabilitySets, capabilities, configure_capability_in_ambient_set, set_capabilities,
 };
@@ -55,7 +56,10 @@ pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
         // The job's user namespace owns these namespaces, so that root in the job may configure
         // them.
         let owned = CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC | network;
-        unshare(CloneFlags::CLONE_NEWUSER | owned).map_err(cannot("create a user namespace"))?;
+        if let Some((user, _)) = spec.view.user {
+            act_as(user + sandbox::OUTER_ABOVE_JOB).map_err(cannot("switch users"))?;
+        }
+        unshare(CloneFlags::CLONE_NEWUSER | owned).map_err(refused)?;
     }
     supervisor.send(&Reply::Launched(init.id()), &[])?;
     if is_disposable {
@@ -75,14 +79,33 @@ fn create_namespaces(spec: &Spec, flags: CloneFlags) -> io::Result<()> {
     match unshare(flags) {
         Ok(()) => (),
         // A user namespace with a single user cannot run steps as another user.
-        Err(errno) if spec.view.user.is_some() => return Err(cannot("create namespaces")(errno)),
+        Err(errno) if spec.view.user.is_some() => return Err(refused(errno)),
         Err(_) => {
-            unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(cannot("create namespaces"))?;
+            unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(refused)?;
             sandbox::map_user(uid, uid, gid, gid).map_err(to_io_error)?;
             keep_capabilities().map_err(cannot("pass capabilities to the job's init process"))?;
         }
     }
     sandbox::mounts::private().map_err(to_io_error)
+}
+
+/// Changes the effective user and keeps the capabilities. The kernel charges a job's inotify
+/// instances and similar resources to the user who created its user namespace, so that user must
+/// differ between slots.
+fn act_as(user: u32) -> io::Result<()> {
+    seteuid(user.into())?;
+    let all = capabilities(None)?;
+    Ok(set_capabilities(None, CapabilitySets { effective: all.permitted, ..all })?)
+}
+
+fn refused(errno: Errno) -> io::Error {
+    match errno {
+        // This is how a sysctl such as `user.max_user_namespaces=0` shows; no disk is full.
+        Errno::ENOSPC => io::Error::other(
+            "cannot create namespaces: a limit in `/proc/sys/user` does not allow any more",
+        ),
+        errno => cannot("create namespaces")(errno),
+    }
 }
 
 /// Lets init keep the capabilities of the new user namespace, which a user other than root would

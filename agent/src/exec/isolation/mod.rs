@@ -39,9 +39,10 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-pub use handle::{Namespaces, Overlay};
+pub use channel::Failure;
+pub use handle::Namespaces;
 pub(crate) use init_process::{InitProcess, RemoteChild, Started};
-pub use spec::{DisposableRoot, Ids, Layer, Network, Root, Spec, View};
+pub use spec::{DisposableRoot, Ids, Layer, Network, Overlay, Root, Spec, View};
 pub(crate) use system::{SYSTEM_DIRS, System};
 
 /// The hidden subcommand of the launcher. With [`INIT_FLAG`], it is the job's init process.
@@ -62,7 +63,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     match if is_init { init::run(&supervisor) } else { launcher::run(&supervisor) } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = supervisor.send(&channel::Reply::Failed(error.to_string()), &[]);
+            let _ = supervisor.send(&channel::Reply::Failed(error.into()), &[]);
             ExitCode::FAILURE
         }
     }

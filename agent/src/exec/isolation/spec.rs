@@ -104,6 +104,15 @@ pub enum Network {
     Join(u32),
 }
 
+/// A directory in which a job's changes are discarded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overlay {
+    /// The directory's path, which is the same for the job and on the host.
+    pub path: PathBuf,
+    /// The upper directory of the overlay file system, which holds the job's changes.
+    pub changes: PathBuf,
+}
+
 impl Ids {
     /// Returns the agent's UID and GID for root in the job.
     pub(super) const fn root(self) -> u32 {

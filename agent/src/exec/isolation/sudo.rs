@@ -5,16 +5,21 @@
 //! passwords are accepted and ignored.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Parser;
-use nix::unistd::{Gid, Group, Uid, User, getgid, getgrouplist, getuid};
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{
+    Gid, Group, Uid, User, geteuid, getgid, getgrouplist, getuid, setgid, setgroups, setuid,
+};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
@@ -29,6 +34,9 @@ pub(super) const SOCKET: &str = "/run/steading/sudo";
 
 /// The `PATH` of commands, which is `secure_path` on Ubuntu.
 const SECURE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin";
+
+/// The bits that are added to the caller's umask.
+const UMASK: u32 = 0o022;
 
 /// Variables that a command inherits without `-E`, besides locale and proxy settings.
 const KEPT: [&str; 7] =
@@ -117,12 +125,18 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let command = command(options, &find_user(&options.user)?, inherited.collect())?;
     let program = command.argv.first().cloned().context("no command given; see `sudo --help`")?;
 
+    if geteuid().is_root() {
+        // This keeps the caller's namespaces, as `sudo unshare --net sudo -u runner …` needs.
+        return execute(&command).map(|never| match never {}).context(program);
+    }
+
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2])?;
     let init = UnixStream::connect(SOCKET).context("this user may not run sudo")?;
     let (init, for_signals) = (Channel(init.try_clone()?), Channel(init));
     let streams = (io::stdin(), io::stdout(), io::stderr());
     let streams = [streams.0.as_fd(), streams.1.as_fd(), streams.2.as_fd()];
-    init.send(&Request::Spawn(command), &streams)?;
+    let umask = Some(umask(Mode::empty()).bits() | UMASK);
+    init.send(&Request::Spawn { command, umask }, &streams)?;
     init.receive::<Reply>()?.0.into_result().context(program)?;
     // The thread ends with the process.
     std::thread::spawn(move || {
@@ -134,6 +148,19 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
     }
     let code = status.code.or(status.signal.map(|signal| 128 + signal));
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+}
+
+/// Replaces this process with `command`.
+fn execute(command: &Command) -> io::Result<Infallible> {
+    let (Some((uid, gid)), [program, arguments @ ..]) = (command.user, &command.argv[..]) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    setgroups(&Vec::from_iter(command.groups.iter().copied().map(Gid::from_raw)))?;
+    setgid(gid.into())?;
+    setuid(uid.into())?;
+    let mut process = std::process::Command::new(program);
+    process.args(arguments).env_clear().envs(command.env.clone()).current_dir(&command.cwd);
+    Err(process.exec())
 }
 
 /// Builds the command that `options` ask for. `inherited` is the caller's environment.

@@ -66,7 +66,7 @@ struct Mask {
 }
 
 impl System {
-    /// Surveys the system directories and the directories in `tools`, and reuses this survey's
+    /// Surveys the system directories and the paths in `tools`, and reuses this survey's
     /// masks where they still apply. New masks are created in `scratch`. Jobs never see `hidden`.
     pub(crate) fn survey(
         &self,
@@ -90,7 +90,10 @@ impl System {
         let is_below = |path: &Path| tops.iter().any(|top| path.starts_with(top) && path != top);
         dirs.retain(|dir| !is_below(dir) || dir.starts_with(REPLACED));
         // An overlay does not include the mounts below its directory, so each needs its own.
-        for point in mounts_below(Path::new("/"))? {
+        let files = tools.iter().filter(|it| it.is_file() && is_reachable(it) && !is_below(it));
+        system.mounted_files.extend(files.filter(|file| !file.starts_with(hidden)).cloned());
+        let mount_points = BTreeSet::from_iter(mounts_below(Path::new("/"))?);
+        for point in mount_points.iter().cloned() {
             let is_shown = !point.starts_with(hidden) && !point.starts_with(REPLACED);
             if !(is_shown && is_below(&point) && is_reachable(&point)) {
                 continue;
@@ -103,7 +106,7 @@ impl System {
         }
         for dir in dirs {
             let mask = self
-                .mask_for(&dir, scratch, hidden)
+                .mask_for(&dir, &mount_points, scratch, hidden)
                 .map_err(cannot(format_args!("hide the private files in `{}`", dir.display())))?;
             system.masks.insert(dir, mask);
         }
@@ -125,7 +128,13 @@ impl System {
         }
     }
 
-    fn mask_for(&self, dir: &Path, scratch: &Path, hidden: &Path) -> io::Result<Arc<Mask>> {
+    fn mask_for(
+        &self,
+        dir: &Path,
+        mount_points: &BTreeSet<PathBuf>,
+        scratch: &Path,
+        hidden: &Path,
+    ) -> io::Result<Arc<Mask>> {
         let known = self.masks.get(dir);
         // A container's image does not change, so it is searched only once.
         if let Some(mask) = known.filter(|mask| mask.is_complete) {
@@ -135,11 +144,16 @@ impl System {
         let state_dir = STATE_DIRS.iter().find(|(state, _)| dir.starts_with(state));
         let depth = if is_complete { usize::MAX } else { state_dir.map_or(0, |(_, depth)| *depth) };
         let mut private = BTreeSet::new();
-        walk(dir, depth, &mut |path, about| {
+        // Where the kernel hides private files, avoid other file systems, which may hang or fail.
+        let skips = |path: &Path| !is_complete && mount_points.contains(path);
+        let searched = walk(dir, depth, &skips, &mut |path, about| {
             let is_private = !is_public(about) || path == hidden;
             private.extend(is_private.then(|| path.to_owned()));
             !is_private && path != Path::new(REPLACED)
-        })?;
+        });
+        if is_complete {
+            searched?;
+        }
         if hidden.starts_with(dir) && !private.iter().any(|path| hidden.starts_with(path)) {
             private.insert(hidden.to_owned());
         }
@@ -183,7 +197,7 @@ impl Mask {
                 setxattr(&copy, opaque, b"y", XattrFlags::empty())?;
             }
         }
-        for dir in open_dirs(layer)? {
+        for dir in open_dirs(layer) {
             fs::set_permissions(stand_in(&dir)?, Permissions::from_mode(0o777))?;
         }
         for dir in SUDO_DIRS.map(|dir| layer.join(dir)) {
@@ -198,23 +212,23 @@ impl Mask {
 }
 
 /// Lists the directories in `layer` that every user of a job may write to.
-fn open_dirs(layer: &Path) -> io::Result<Vec<PathBuf>> {
+fn open_dirs(layer: &Path) -> Vec<PathBuf> {
     let (local, depth) = (Path::new(LOCAL.0), LOCAL.1);
     let mut dirs = Vec::new();
     if local.starts_with(layer) && local.is_dir() && !local.is_symlink() && is_reachable(local) {
         dirs.push(local.to_owned());
-        walk(local, depth, &mut |path, about| {
+        let _ = walk(local, depth, &|_| false, &mut |path, about| {
             dirs.extend((about.is_dir() && is_public(about)).then(|| path.to_owned()));
             is_public(about)
-        })?;
+        });
     }
-    Ok(dirs)
+    dirs
 }
 
 /// Lists the character devices that every user may read and write, except for terminals.
 fn devices() -> Vec<PathBuf> {
     let mut devices = Vec::new();
-    let _ = walk(Path::new("/dev"), DEVICE_DEPTH, &mut |path, about| {
+    let _ = walk(Path::new("/dev"), DEVICE_DEPTH, &|_| false, &mut |path, about| {
         let is_open = about.file_type().is_char_device() && about.mode() & 0o006 == 0o006;
         devices.extend((is_open && !path.ends_with("ptmx")).then(|| path.to_owned()));
         is_public(about) && !path.ends_with("pts") && !path.ends_with("shm")
@@ -223,25 +237,33 @@ fn devices() -> Vec<PathBuf> {
     devices
 }
 
-/// Calls `visit` for the entries up to `depth` levels below `dir`, except symlinks. Searches a
-/// subdirectory only if `visit` returns true for it.
+/// Calls `visit` for the entries up to `depth` levels below `dir`, except for symlinks and those that
+/// `skips` selects. Searches a subdirectory only if `visit` returns true for it. The search continues
+/// after an error, and the first error is returned.
 fn walk(
     dir: &Path,
     depth: usize,
+    skips: &impl Fn(&Path) -> bool,
     visit: &mut impl FnMut(&Path, &Metadata) -> bool,
 ) -> io::Result<()> {
     let Some(depth) = depth.checked_sub(1) else { return Ok(()) };
-    let Some(entries) = if_exists(fs::read_dir(dir))? else { return Ok(()) };
-    for entry in entries {
-        let entry = entry?;
-        let Some(about) = if_exists(entry.metadata())?.filter(|it| !it.is_symlink()) else {
+    let mut outcome = Ok(());
+    for entry in if_exists(fs::read_dir(dir))?.into_iter().flatten() {
+        let (entry, mut visited) = (entry?, Ok(()));
+        let path = entry.path();
+        if skips(&path) {
             continue;
-        };
-        if visit(&entry.path(), &about) && about.is_dir() {
-            walk(&entry.path(), depth, visit)?;
         }
+        match if_exists(entry.metadata()) {
+            Ok(Some(about)) if !about.is_symlink() && visit(&path, &about) && about.is_dir() => {
+                visited = walk(&path, depth, skips, visit);
+            }
+            Ok(_) => (),
+            Err(error) => visited = Err(error),
+        }
+        outcome = outcome.and(visited);
     }
-    Ok(())
+    outcome
 }
 
 /// Creates an empty file or directory at `path` with the owner and mode of `original`.
@@ -265,7 +287,7 @@ fn is_public(about: &Metadata) -> bool {
 }
 
 /// Whether every user may read `path` and search its parents.
-fn is_reachable(path: &Path) -> bool {
+pub(super) fn is_reachable(path: &Path) -> bool {
     let is_searchable = |dir: &Path| dir.metadata().is_ok_and(|it| it.mode() & 0o001 != 0);
     let parents = Vec::from_iter(path.ancestors().skip(1));
     parents.into_iter().rev().all(is_searchable) && path.metadata().is_ok_and(|it| is_public(&it))

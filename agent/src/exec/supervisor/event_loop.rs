@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{self, PipeReader, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 
@@ -223,7 +223,7 @@ impl EventLoop {
             Request::Run(line, command) if self.frozen_since_ms.is_some() => {
                 self.waiting.push((line, command));
             }
-            Request::Run(line, command) => self.start(line, &command),
+            Request::Run(line, command) => self.start(line, &command)?,
             Request::Isolate(spec) => self.isolate(*spec),
             Request::Cancel(line) => self.cancel(|of| of == line),
             Request::CancelForShutdown => {
@@ -233,14 +233,14 @@ impl EventLoop {
             Request::Deadline(0) => {
                 self.shutting_down = false;
                 self.deadline_ms = None;
-                self.thaw();
+                self.thaw()?;
             }
             Request::Deadline(at_ms) => {
                 // Never move the deadline earlier, because renewals can arrive out of order.
                 let at_ms = self.deadline_ms.map_or(at_ms, |old| old.max(at_ms));
                 self.deadline_ms = Some(at_ms);
                 if at_ms > boottime_ms() {
-                    self.thaw();
+                    self.thaw()?;
                 }
             }
             Request::EndJobSilently => {
@@ -281,15 +281,23 @@ impl EventLoop {
             }
             Err(error) => {
                 self.kill_all();
-                Err(error.to_string())
+                Err(error.into())
             }
         };
         self.report(&Report::Isolated(outcome));
     }
 
-    fn start(&mut self, line: CommandId, command: &Command) {
-        match self.spawn(line, command) {
-            Ok(mut new) => {
+    /// Starts a command, or reports why it cannot be started. Fails if the job's init is lost.
+    fn start(&mut self, line: CommandId, command: &Command) -> io::Result<()> {
+        let earlier = (self.init_pid(), job_processes(self.init_pid()));
+        let started = match streams_for(command) {
+            Ok((streams, pipes)) => self.spawn(command, streams)?.map(|child| (child, pipes)),
+            Err(error) => Err(error),
+        };
+        match started {
+            Ok((child, pipes)) => {
+                let timeout_ms = command.timeout.map(|timeout| timeout.as_millis() as u64);
+                let mut new = RunningCommand::new(line, child, pipes, earlier, timeout_ms);
                 self.running.iter_mut().for_each(|other| other.mark_concurrent(&mut new));
                 self.running.push(new);
             }
@@ -299,22 +307,22 @@ impl EventLoop {
                 self.report(&Report::NotStarted(line, NotStarted { program, reason }));
             }
         }
+        Ok(())
     }
 
-    fn spawn(&self, line: CommandId, command: &Command) -> io::Result<RunningCommand> {
-        let earlier = (self.init_pid(), job_processes(self.init_pid()));
-        let (streams, pipes) = streams_for(command)?;
-        let child = match self.init.as_ref().filter(|_| !command.outside) {
-            Some(init) => init.spawn(command, &streams).map(|(pid, remote)| (pid, Some(remote)))?,
-            None => {
-                // The limit does not apply to sandboxes, whose processes run as a different user.
-                let processes = self.processes.filter(|_| command.user.is_some());
-                let start = || with_processes(processes, || spawn(command, streams));
-                (OomScore::raised(self.oom_score.as_ref(), start)?, None)
-            }
-        };
-        let timeout_ms = command.timeout.map(|timeout| timeout.as_millis() as u64);
-        Ok(RunningCommand::new(line, child, pipes, earlier, timeout_ms))
+    /// Spawns a command through the job's init, or else directly. See [`InitProcess::spawn`].
+    fn spawn(
+        &self,
+        command: &Command,
+        streams: [OwnedFd; 3],
+    ) -> io::Result<io::Result<(Pid, Option<RemoteChild>)>> {
+        if let Some(init) = self.init.as_ref().filter(|_| !command.outside) {
+            return Ok(init.spawn(command, &streams)?.map(|(pid, remote)| (pid, Some(remote))));
+        }
+        // The limit does not apply to sandboxes, whose processes run as a different user.
+        let processes = self.processes.filter(|_| command.user.is_some());
+        let start = || with_processes(processes, || spawn(command, streams));
+        Ok(OomScore::raised(self.oom_score.as_ref(), start).map(|pid| (pid, None)))
     }
 
     fn cancel(&mut self, is_meant: impl Fn(CommandId) -> bool) {
@@ -359,15 +367,16 @@ impl EventLoop {
         ended.into_iter().for_each(|running| running.ended(status));
     }
 
-    fn thaw(&mut self) {
-        let Some(since) = self.frozen_since_ms.take() else { return };
+    fn thaw(&mut self) -> io::Result<()> {
+        let Some(since) = self.frozen_since_ms.take() else { return Ok(()) };
         signal_all(&descendants(Pid::this()), Signal::SIGCONT);
         let lost_ms = boottime_ms().saturating_sub(since);
         self.running.iter_mut().for_each(|running| running.postpone_timers(lost_ms));
         self.report(&Report::Thawed);
         for (line, command) in std::mem::take(&mut self.waiting) {
-            self.start(line, &command);
+            self.start(line, &command)?;
         }
+        Ok(())
     }
 
     /// Handles expired timers: the lease deadline, the limit on frozen time, and command timeouts.

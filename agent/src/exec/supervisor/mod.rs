@@ -31,7 +31,7 @@ pub use lease_handle::LeaseHandle;
 use protocol::{Report, Request};
 use report_router::ReportReceiver;
 
-use crate::exec::isolation::{Namespaces, Spec};
+use crate::exec::isolation::{Failure, Namespaces, Spec};
 pub use crate::exec::limits::SUB_COMMAND;
 use crate::exec::limits::{Confinement, GROUP_FLAG, GuardedSlot, KillDetector, SlotCgroup, Watch};
 use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
@@ -231,17 +231,21 @@ impl Supervisor {
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::NotIsolated`] if the kernel refuses, after which the supervisor is still
+    /// The inner error means that the namespaces cannot be created. The supervisor is then still
     /// usable.
-    pub async fn isolate(&mut self, spec: Spec) -> Result<Namespaces, SupervisorError> {
+    pub async fn isolate(
+        &mut self,
+        spec: Spec,
+    ) -> Result<Result<Namespaces, Failure>, SupervisorError> {
         self.lease.send(&Request::Isolate(Box::new(spec.clone()))).await?;
         let report = tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.reports.next());
         let started = match report.await.map_err(io::Error::from)?? {
-            Report::Isolated(outcome) => outcome.map_err(SupervisorError::NotIsolated)?,
+            Report::Isolated(Ok(started)) => started,
+            Report::Isolated(Err(failure)) => return Ok(Err(failure)),
             _ => return Err(protocol_error("another report instead of the job's namespaces")),
         };
         (self.ran, self.is_empty) = (true, true);
-        Ok(Namespaces::open(&spec, started.init, started.overlays)?)
+        Ok(Ok(Namespaces::open(&spec, started.init, started.overlays)?))
     }
 
     /// Returns a handle for updating the lease while a command runs.

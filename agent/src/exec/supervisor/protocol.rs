@@ -8,7 +8,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::exec::isolation::{Spec, Started};
+use crate::exec::isolation::{Failure, Spec, Started};
 use crate::process::{Command, Exit, Leftovers, Stream};
 
 /// Maximum frame size, in bytes. It covers the kernel's 2 MiB limit on arguments and environment,
@@ -61,7 +61,7 @@ pub(crate) enum Report {
     /// The job's processes are gone, except for the listed survivors.
     JobEnded(Leftovers),
     /// The response to [`Request::Isolate`].
-    Isolated(Result<Started, String>),
+    Isolated(Result<Started, Failure>),
     Frozen,
     Thawed,
 }

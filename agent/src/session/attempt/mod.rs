@@ -43,9 +43,7 @@ use crate::network::JobNetwork;
 use crate::runner::{CacheHost, Host, JobEnd, MachineExecutor, run};
 use crate::telemetry::{RunningJobGuard, record_step_counts};
 use cache_services::CacheServices;
-use container_lifecycle::{
-    append_service_logs, blame_engine, containers, engine_variables, start_containers,
-};
+use container_lifecycle::{append_service_logs, blame_engine, containers, start_containers};
 use failed_workspaces::preserve_workspace;
 use report::{release_lease, report};
 use slot_cleanup::{clean, release_slot};
@@ -334,7 +332,7 @@ async fn run_job(
             .entry(COMPOSE_PROJECT_VARIABLE.to_owned())
             .or_insert_with(|| containers.project.clone());
     }
-    environment.extend(engine_variables(containers, workspace));
+    containers.set_engine_variables(workspace, &mut environment);
     isolate_sccache_server(&mut environment, &workspace.step_paths().temp);
     match job.spec.kind() {
         JobKind::SourceFetch(spec) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use steading_base::{format_error_chain, off_thread};
 use steading_workflow::job::{JobKind, JobSpec};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use crate::config::RunAs;
 use crate::exec::supervisor::Supervisor;
@@ -101,10 +101,10 @@ pub(crate) async fn warm_up(agent: Arc<Agent>, ready: DropGuard) {
     tokio::join!(prepare_first_slot(&agent, Some(ready)), look_for_node, agent.sweep_containers());
 }
 
-/// Keeps the slot of the next job prepared, until `stop` is cancelled.
-pub(crate) async fn keep_prepared(agent: &Agent, stop: &CancellationToken) {
-    let wait = || stop.run_until_cancelled(tokio::time::sleep(REFRESH_INTERVAL));
-    while agent.prepares_slots() && wait().await.is_some() {
+/// Keeps the slot of the next job prepared. On a farm, this function never returns.
+pub(crate) async fn keep_prepared(agent: &Agent) {
+    while agent.prepares_slots() {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
         agent.isolator.expire_survey();
         if let Some(mut place) = agent.slots.try_take() {
             place.isolated = None;
@@ -157,7 +157,12 @@ async fn isolate(
     let (prepared, dir) = (place.isolated.take(), agent.data_dir.namespaces(place.index));
     let (supervisor, path) = (supervisor(agent, place)?, &agent.step_path());
     let request = Request { supervisor, workspace, dir, path };
-    match Box::pin(agent.isolator.isolate(request, features, prepared)).await {
+    let was_tested = agent.isolator.report().is_some();
+    let isolated = Box::pin(agent.isolator.isolate(request, features, prepared)).await;
+    if !was_tested {
+        agent.report_missing_isolation();
+    }
+    match isolated {
         Ok(isolated) => place.isolated = isolated,
         Err(error) => {
             place.discard().await;

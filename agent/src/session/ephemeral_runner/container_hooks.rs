@@ -234,7 +234,8 @@ impl Step<'_> {
             .iter()
             .filter(|it| it.target_volume_path.starts_with("/github/"));
         let place = |it: &Volume| {
-            Some(ActionMount::new(it.source_volume_path.as_ref()?, &it.target_volume_path))
+            let source = Path::new(it.source_volume_path.as_ref()?);
+            Some(ActionMount::new(self.workspace, source, &it.target_volume_path))
         };
         let (places, say): (Vec<_>, _) =
             (folders.filter_map(place).collect(), |line: &str| told.line(line));

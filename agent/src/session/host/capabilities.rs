@@ -123,11 +123,26 @@ impl Agent {
         }
     }
 
-    /// Records which parts of the wanted isolation the host lacks, once a slot has been prepared.
-    pub(crate) fn record_isolation(&self) {
+    /// Reports which parts of the wanted isolation the host lacks, once it has been tested.
+    pub(crate) fn report_missing_isolation(&self) {
         let (Some(report), wanted) = (self.isolator.report(), self.isolator.wanted()) else {
             return;
         };
+        if !self.manages_disk_space() {
+            // A missing network is explained when a job first has to wait for another.
+            match (&report.processes, &report.root) {
+                (Err(why), _) if wanted.processes => {
+                    tracing::warn!(
+                        "jobs can signal your processes and change your toolchains: {why}"
+                    );
+                }
+                (_, Err(why)) if wanted.root => {
+                    tracing::warn!("jobs can change your toolchains: {why}");
+                }
+                _ => (),
+            }
+            return;
+        }
         let outcomes = [
             (wanted.processes, Capability::JobProcesses, report.processes.clone()),
             (wanted.network, Capability::JobNetwork, report.network.clone().map(drop)),

@@ -22,6 +22,9 @@ use crate::util::traversable_dirs::{closed_to_others, command_to_open};
 /// Subdirectory for the data of private container engines.
 const ENGINES: &str = "engines";
 
+/// The directory for the masks of disposable roots, relative to the data directory.
+pub(crate) const MASKS: &str = "work/masks";
+
 /// The agent's data directory, locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -93,6 +96,8 @@ impl DataDir {
         }
         if dirty {
             remove_work(&self.work)?;
+            let masks = self.work.with_file_name(MASKS);
+            remove_tree(&masks).with_context(|| format!("cannot delete `{}`", masks.display()))?;
         }
         fs::write(&mark, "").with_context(|| format!("cannot write `{}`", mark.display()))
     }

@@ -7,6 +7,7 @@
 mod features;
 mod toolchains;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,20 +18,24 @@ use steading_base::{format_error_chain, off_thread};
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, ContainersSetting, IsolationSetting, RunAs};
-use crate::containers::JOB_SOCKET;
-use crate::exec::isolation::{Ids, Namespaces, Network, Root, Spec, System, in_user_namespace};
+use crate::containers::{JOB_SOCKET, SOCKET_LINK, has_engine_socket};
+use crate::exec::isolation::{
+    Failure, Ids, Namespaces, Network, Root, Spec, System, in_user_namespace,
+};
 use crate::exec::limits::Confinement;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::uids::{self, Uids};
 use crate::exec::workspace::Workspace;
 use crate::network::{JobNetwork, Networks};
 use crate::process::SupervisorError;
+use crate::session::host::data_dir::MASKS;
 pub(super) use features::Features;
 pub use features::IsolationReport;
 use features::Support;
 
-/// Where Docker clients look for the engine. `/var/run` is a symlink to `/run`.
-const DOCKER_SOCKET: &str = "/run/docker.sock";
+/// Why jobs have no disposable root if the firewall cannot tell root in a job from the agent.
+const ROOT_EVADES_FIREWALL: &str = "on this machine's network, root in a job could reach cloud \
+    metadata servers; give jobs their own networks, or pass `--allow-metadata`";
 
 /// Maximum age of namespaces that were created ahead of a job. They hold copies of host files such
 /// as `/etc/passwd`.
@@ -87,21 +92,12 @@ pub(super) struct Request<'a> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum IsolationError {
-    #[error("{0}")]
-    Namespaces(String),
-    #[error("{0}")]
-    Network(String),
     #[error(transparent)]
-    Supervisor(SupervisorError),
-}
-
-impl From<SupervisorError> for IsolationError {
-    fn from(error: SupervisorError) -> Self {
-        match error {
-            SupervisorError::NotIsolated(why) => Self::Namespaces(why),
-            error => Self::Supervisor(error),
-        }
-    }
+    Namespaces(#[from] Failure),
+    #[error(transparent)]
+    Network(Failure),
+    #[error(transparent)]
+    Supervisor(#[from] SupervisorError),
 }
 
 impl Isolator {
@@ -128,7 +124,7 @@ impl Isolator {
             containers: ContainersSetting::None,
             data_dir: data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned()),
             programs: Vec::new(),
-            networks,
+            networks: networks.with_users(user.users(user.indices(1))),
             support: OnceCell::new(),
             survey: Mutex::default(),
             toolchains: OnceLock::new(),
@@ -160,13 +156,17 @@ impl Isolator {
 
     /// Waits until no other job runs, if jobs would otherwise share a network by accident.
     pub(super) async fn take_turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        let why = self.why_serial()?;
+        // Until the host has been tested, assume that it cannot provide separate networks.
+        if !self.wanted().network || self.report().is_some_and(|report| report.network.is_ok()) {
+            return None;
+        }
         if let Ok(turn) = self.turn.try_lock() {
             return Some(turn);
         }
+        let Some(why) = self.why_serial() else { return Some(self.turn.lock().await) };
         self.turns_explained.call_once(|| {
             tracing::warn!(
-                "jobs run one at a time, because they cannot have separate networks: {why}; pass \
+                "running one job at a time, because jobs cannot have separate networks: {why}; pass \
                  `--network shared` to run them concurrently on this machine's network"
             );
         });
@@ -219,19 +219,25 @@ impl Isolator {
                     *latest = Some(isolated);
                     Ok(())
                 }
-                Err(IsolationError::Namespaces(why)) => Err(features::Failure::Namespaces(why)),
-                Err(IsolationError::Network(why)) => Err(features::Failure::Network(why)),
-                Err(error @ IsolationError::Supervisor(_)) => return Err(error),
+                Err(IsolationError::Namespaces(why)) if !why.is_temporary => {
+                    Err(features::Failure::Namespaces(why.to_string()))
+                }
+                Err(IsolationError::Network(why)) if !why.is_temporary => {
+                    Err(features::Failure::Network(why.to_string()))
+                }
+                // Draw no conclusion from a full disk, for example. The next job tests again.
+                Err(error) => return Err(error),
             });
         }
-        let support = search.finish(self.networks.backend());
-        if let RunAs::PerSlotUid { .. } = self.user
-            && self.setting.enabled
+        let mut support = search.finish(self.networks.backend());
+        if self.setting.enabled
             && support.report.network.is_err()
-            && let Err(error) =
-                self.networks.guard_shared_network(self.user.users(self.user.indices(1))).await
+            && self.networks.guard_shared_network().await
+            && let Some((user, _)) = request.workspace.user()
+            && let Ok(Ids::Pod | Ids::Host) = self.ids(user)
+            && let Some(features) = support.features.as_mut().filter(|features| features.root)
         {
-            tracing::warn!(%error, "jobs may be able to reach a cloud metadata server");
+            (features.root, support.report.root) = (false, Err(ROOT_EVADES_FIREWALL.to_owned()));
         }
         Ok(support)
     }
@@ -244,9 +250,9 @@ impl Isolator {
     ) -> Result<Isolated, IsolationError> {
         // End any earlier namespaces that no job has used.
         supervisor.end_job().await?;
-        let namespaces = supervisor.isolate(spec.clone()).await?;
+        let namespaces = supervisor.isolate(spec.clone()).await??;
         let network = self.networks.connect(&namespaces).await;
-        let network = network.map_err(|error| IsolationError::Network(error.to_string()))?;
+        let network = network.map_err(|error| IsolationError::Network(error.into()))?;
         Ok(Isolated { namespaces, network, spec, created: Instant::now(), _system: system })
     }
 
@@ -257,8 +263,13 @@ impl Isolator {
     ) -> Result<(Spec, Option<Arc<System>>), IsolationError> {
         let workspace = request.workspace;
         let mut view = workspace.view().unwrap_or_default();
-        if workspace.user().is_some() && self.containers != ContainersSetting::None {
-            view.links.push((DOCKER_SOCKET.into(), workspace.shared_file(JOB_SOCKET)));
+        let has_engine = match workspace.user() {
+            Some(_) => self.containers != ContainersSetting::None,
+            // The link makes the job mirror `/run`, which takes time.
+            None => self.containers == ContainersSetting::HostEngine && has_engine_socket(),
+        };
+        if has_engine {
+            view.links.push((SOCKET_LINK.into(), workspace.shared_file(JOB_SOCKET)));
         }
         let shared = self.setting.mounts.iter().filter(|_| self.setting.enabled);
         view.folders.extend(shared.map(|dir| (dir.clone(), dir.clone())));
@@ -294,7 +305,8 @@ impl Isolator {
         if in_user_namespace() {
             return Ok(Ids::Pod);
         }
-        let missing = || IsolationError::Namespaces("the slot has no subordinate user IDs".into());
+        let missing =
+            || Failure::from(io::Error::other("the slot has no subordinate user IDs")).into();
         uids::subordinate(user).map(|first| Ids::Subordinate { first }).ok_or_else(missing)
     }
 
@@ -313,14 +325,11 @@ impl Isolator {
             earlier.survey(&tools, &data_dir.join(MASKS), &data_dir)
         };
         let system = off_thread(survey).await;
-        let system = Arc::new(system.map_err(|it| IsolationError::Namespaces(it.to_string()))?);
+        let system = Arc::new(system.map_err(Failure::from)?);
         *self.survey.lock() = Survey { system: Arc::clone(&system), path: Some(path.to_owned()) };
         Ok(system)
     }
 }
-
-/// The directory for the masks of disposable roots, relative to the data directory.
-const MASKS: &str = "work/masks";
 
 /// Tests which isolation this host supports: for an agent if the caller is root, and for
 /// `stead run` otherwise. `program` re-executes this binary, and `scratch` is an empty directory.

@@ -18,16 +18,18 @@ const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 pub(super) fn installations(path: &str, others: &[PathBuf]) -> Vec<PathBuf> {
     let named = Vec::from_iter(env::split_paths(path).filter(|dir| dir.is_absolute()));
     let real = BTreeSet::from_iter(named.iter().flat_map(|dir| dir.canonicalize()));
-    let entries = real.iter().flat_map(fs::read_dir).flatten().flatten();
-    let links = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_symlink()));
-    let programs = links.map(|link| link.path()).chain(others.iter().cloned());
-    let targets = programs.flat_map(|program| program.canonicalize()).filter(|it| it.is_file());
-    let parents =
-        targets.chain(others.iter().cloned()).filter_map(|it| it.parent().map(Path::to_owned));
-    let dirs = BTreeSet::from_iter(named.into_iter().chain(real.clone()).chain(parents));
-    let is_system = |dir: &Path| SYSTEM_DIRS.iter().any(|system| dir.starts_with(system));
-    let dirs = dirs.iter().filter(|dir| !is_system(dir) || is_temporary(dir));
-    outermost(dirs.filter_map(|dir| installation_of(dir, None)).collect())
+    let others =
+        others.iter().flat_map(|file| file.canonicalize().into_iter().chain([file.clone()]));
+    let files = BTreeSet::from_iter(real.iter().flat_map(|dir| link_targets(dir)).chain(others));
+    let is_needed = |path: &&PathBuf| !is_system(path);
+    let dirs =
+        named.iter().chain(&real).filter(is_needed).filter_map(|it| installation_of(it, None));
+    let files = files.iter().filter(is_needed).map(|file| {
+        // A top-level directory such as `/srv` holds more than this file's installation.
+        let dir = file.parent().filter(|dir| dir.parent() != Some(Path::new("/")));
+        dir.and_then(|dir| installation_of(dir, None)).unwrap_or_else(|| file.clone())
+    });
+    outermost(dirs.chain(files).collect())
 }
 
 /// Returns the toolchains of a developer's machine that a job could change, and those that the
@@ -36,7 +38,11 @@ pub(super) fn find(path: &str) -> Vec<PathBuf> {
     let home = env::var_os("HOME").and_then(|home| Path::new(&home).canonicalize().ok());
     let system = SYSTEM_DIRS.iter().filter(|_| geteuid().is_root()).map(PathBuf::from);
     let named = env::split_paths(path).chain(toolchain_dirs()).filter(|dir| dir.is_absolute());
-    let named = Vec::from_iter(named.chain(system));
+    let mut named = Vec::from_iter(named.chain(system));
+    // Searching the system's large directories for symlinks would delay every run.
+    let linked = env::split_paths(path).filter(|dir| dir.is_absolute() && !is_system(dir));
+    let linked = linked.flat_map(|dir| link_targets(&dir));
+    named.extend(BTreeSet::from_iter(linked.filter_map(|file| file.parent().map(Path::to_owned))));
     let hidden = named.iter().filter(|dir| is_temporary(dir)).cloned();
     let dirs = named.iter().flat_map(|dir| dir.canonicalize()).chain(hidden);
     let is_writable = |dir: &Path| access(dir, AccessFlags::W_OK).is_ok();
@@ -51,11 +57,13 @@ pub(super) fn find(path: &str) -> Vec<PathBuf> {
 }
 
 /// Returns the directory of the tool that has programs in `dir`. Directories that hold much else,
-/// such as `/`, `/tmp` and `home`, never count.
+/// such as `/`, `/tmp` and home directories, never count.
 fn installation_of(dir: &Path, home: Option<&Path>) -> Option<PathBuf> {
     let is_own = |dir: &&Path| {
         let is_temporary = TEMPORARY.iter().any(|temporary| *dir == Path::new(temporary));
-        dir.parent().is_some() && !is_temporary && home.is_none_or(|home| !home.starts_with(dir))
+        let is_home = dir.parent() == Some(Path::new("/home"))
+            || home.is_some_and(|home| home.starts_with(dir));
+        dir.parent().is_some() && !is_temporary && !is_home
     };
     let has_programs = ["bin", "sbin", "shims"].iter().any(|name| dir.ends_with(name));
     dir.parent().filter(|_| has_programs).into_iter().chain([dir]).find(is_own).map(Path::to_owned)
@@ -68,6 +76,17 @@ fn outermost(dirs: BTreeSet<PathBuf>) -> Vec<PathBuf> {
         parents.any(|parent| dirs.contains(parent) && is_temporary(parent) == is_temporary(dir))
     };
     dirs.iter().filter(|dir| !is_shown(dir)).cloned().collect()
+}
+
+/// Returns the files that the symlinks in `dir` lead to.
+fn link_targets(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let links = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_symlink()));
+    links.flat_map(|link| link.path().canonicalize()).filter(|it| it.is_file()).collect()
+}
+
+fn is_system(path: &Path) -> bool {
+    !is_temporary(path) && SYSTEM_DIRS.iter().any(|system| path.starts_with(system))
 }
 
 fn is_temporary(dir: &Path) -> bool {
@@ -84,7 +103,7 @@ mod tests {
     fn installation_is_never_a_general_directory() {
         let of = |dir: &str| installation_of(Path::new(dir), Some(Path::new("/home/ann")));
         assert_eq!(of("/home/ann/.pyenv/shims"), Some("/home/ann/.pyenv".into()));
-        for dir in ["/home/ann/bin", "/tmp/bin", "/bin", "/srv/tools"] {
+        for dir in ["/home/ann/bin", "/home/bob/bin", "/tmp/bin", "/bin", "/srv/tools"] {
             assert_eq!(of(dir), Some(dir.into()));
         }
         assert_eq!([of("/home/ann"), of("/tmp"), of("/")], [None, None, None]);

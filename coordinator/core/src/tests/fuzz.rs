@@ -91,7 +91,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     assert_eq!(chains, "e1bf423e", "the rows of release 0.2.0 changed; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, played(FEATURE_LEVEL)),
-        (LEVEL_0_3, ["4b8db1f6", "5df0df5b"].map(str::to_owned)),
+        (LEVEL_0_3, ["36e1cf86", "518bbec6"].map(str::to_owned)),
         "update these hashes only if this level is not released yet"
     );
 }

@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn invalid_template_reports_the_problem() {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
-        let many: Vec<String> = (0..17).map(|number| number.to_string()).collect();
+        let many: Vec<String> = (0..16).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
             (notes, "steading.dev/labels", json!(many.join(",")), "label limit by 1"),
             (agent, "args", json!([]), "the agent has containers disabled"),

@@ -158,9 +158,12 @@ fn default_agent_detects_podman_and_jobs_publish_the_same_ports() {
 fn private_engine_grants_no_extra_privileges() {
     let Some(farm) = Farm::new() else { return };
     farm.place.write("src/a", "");
-    let work = farm.place.path().join("agent/work");
-    let work = work.display();
-    let tries = format!("cat /all/etc/shadow; touch /all/root/mine; ls /all{work}");
+    let lock = farm.place.path().join("agent/work/LOCK");
+    assert!(lock.exists());
+    let tries = format!(
+        "cat /all/etc/shadow; touch /all/root/mine; ls /all/root; test -e /all{} || echo hidden",
+        lock.display()
+    );
     let jobs = format!(
         "  a:
     runs-on: ubuntu-latest
@@ -178,7 +181,7 @@ fn private_engine_grants_no_extra_privileges() {
         let line = line.to_lowercase();
         line.contains("permission denied") || line.contains("not permitted")
     });
-    assert!(denied.count() >= 4, "{said}");
+    assert!(denied.count() >= 4 && said.out.contains("a | hidden"), "{said}");
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn step_reaches_the_jobs_server_and_is_not_cached() {
           perl -MIO::Socket::INET -e '
             $server = IO::Socket::INET->new(Listen => 1, LocalAddr => q(127.0.0.1)) or die;
             print $server->sockport; close STDOUT;
-            $server->accept->print(qq(reply\\n)) while 1' > $RUNNER_TEMP/ready 2> /dev/null &
+            while ($client = $server->accept) { print $client qq(reply\\n); close $client }' > $RUNNER_TEMP/ready 2> /dev/null &
           cat $RUNNER_TEMP/ready > port
       - run: echo server sent $(cat < /dev/tcp/127.0.0.1/$(cat port))
         x-steading: {cache: {network: true, inputs: [port], outputs: ['?out']}}";

@@ -5,6 +5,7 @@ mod server;
 
 use std::fs::{self, File, Permissions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::net::UnixListener;
 
@@ -87,8 +88,11 @@ fn id_map(ids: Ids, user: u32) -> io::Result<String> {
         // Number the other users as a private container engine does, so that files have the same
         // owner in the job and in its containers.
         Ids::Subordinate { first } => {
-            let (root, others) = (ids.root(), SUBORDINATES - 1);
-            format!("0 {root} 1\n1 {first} {others}\n{user} {user} 1\n")
+            let others = [1..user.min(SUBORDINATES), user + 1..SUBORDINATES];
+            let others = others.into_iter().filter(|range| !range.is_empty());
+            let line =
+                |it: Range<u32>| format!("{} {} {}\n", it.start, first + it.start - 1, it.len());
+            format!("0 {} 1\n{user} {user} 1\n{}", ids.root(), String::from_iter(others.map(line)))
         }
         // Leave out the users of other jobs and of sandboxes, and the owner of the job's directory.
         Ids::Pod => {

@@ -12,7 +12,9 @@ use std::thread;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, killpg};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use rustix::process::{PidfdFlags, pidfd_open};
@@ -83,14 +85,14 @@ impl Server {
         let (children, shared) = (Arc::clone(&self.children), Arc::clone(&client));
         let serve = move || {
             if let Err(error) = children.serve(&shared) {
-                let _ = shared.send(&Reply::Failed(error.to_string()), &[]);
+                let _ = shared.send(&Reply::Failed(error.into()), &[]);
             }
         };
         if let Err(error) = thread::Builder::new().stack_size(STACK_BYTES).spawn(serve) {
             // Read the request first, because the client does not expect a reply before then.
             let _ = client.set_timeout(super::super::REPLY_TIMEOUT);
             let _ = client.receive::<Request>();
-            let _ = client.send(&Reply::Failed(error.to_string()), &[]);
+            let _ = client.send(&Reply::Failed(error.into()), &[]);
         }
     }
 }
@@ -102,7 +104,12 @@ impl Children {
                 let socket = Socket::new(domain.into(), kind.into(), protocol.map(Into::into))?;
                 client.send(&Reply::Created, &[socket.as_fd()])
             }
-            (Request::Spawn(command), fds) => {
+            (Request::Spawn { command, umask: mask }, fds) => {
+                if let Some(mask) = mask {
+                    // Keep the change to this thread.
+                    unshare(CloneFlags::CLONE_FS)?;
+                    umask(Mode::from_bits_truncate(mask));
+                }
                 let streams = fds.try_into().map_err(|_| io::ErrorKind::InvalidInput)?;
                 let child = self.start(command, streams, client)?;
                 while let Ok((Request::Signal(signal), _)) = client.receive() {

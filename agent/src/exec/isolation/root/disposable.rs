@@ -22,7 +22,6 @@ use std::path::{Path, PathBuf};
 
 use composefs_ioctls::mount::mount_setattr_idmap;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid, setgroups};
-use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::MountAttrFlags;
 
 use super::plan::{Entry, Plan};
@@ -91,9 +90,7 @@ fn add_layer(plan: &mut Plan, stage: &mut Stage<'_>, layer: &Layer) -> io::Resul
     let is_required = SYSTEM_DIRS.iter().any(|dir| path == Path::new(dir));
     // With subordinate IDs, root in the job has no special access to a plain mount.
     let may_bind = stage.idmap.is_some() && !is_required;
-    let is_read_only =
-        || statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
-    if !(may_bind && is_read_only()) {
+    if !(may_bind && mounts::is_read_only(path)) {
         let copied = stage
             .lower_dirs(layer)
             .and_then(|[mask, host]| plan.add_overlay(path, &[&mask, &host]));

@@ -15,7 +15,7 @@ use steading_cas::mounts_below;
 use super::mounts;
 use super::plan::{Entry, Plan};
 use crate::exec::isolation::spec::Spec;
-use crate::exec::isolation::system::SYSTEM_DIRS;
+use crate::exec::isolation::system::{SYSTEM_DIRS, is_reachable};
 
 /// Adds the host's files to `plan`, and returns the mount for the new root directory.
 pub(super) fn add_system(
@@ -116,7 +116,10 @@ fn add_overlay(
             continue;
         }
         outer = Some(point);
-        if let Some(mount) = if_exists(mounts::clone_tree(point))? {
+        // Leave private mounts alone, such as those of a container engine.
+        if is_reachable(point) && point.is_dir() && !mounts::is_read_only(point) {
+            add_overlay(plan, point, host_mounts, bound)?;
+        } else if let Some(mount) = if_exists(mounts::clone_tree(point))? {
             plan.add(point, Entry::Mount(mount));
         }
     }

@@ -7,18 +7,19 @@ mod host;
 pub(super) mod mounts;
 mod plan;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
 use rustix::mount::MountAttrFlags;
 
-use super::handle::Overlay;
-use super::spec::{Root, Spec};
+use super::spec::{Overlay, Root, Spec};
 use plan::{Entry, Plan};
 
 /// The read-only mount of the agent's binary in [`Spec::dir`], for a disposable root.
 pub(super) const PROGRAM_COPY: &str = "stead";
+
+const RESOLVER: &str = "/etc/resolv.conf";
 
 /// Replaces this process's root with the one that `spec` describes, and returns its overlays.
 /// `program` is the path of the agent's binary. `users` is the user namespace of a disposable root.
@@ -32,6 +33,10 @@ pub(super) fn assemble(
     let (mut plan, root) = match (&spec.root, users) {
         (Root::Disposable(root), Some(users)) => {
             let mut plan = Plan::new(spec, Some(root.ids.root()));
+            // The host's file is often a symlink into `/run`, which the job does not see.
+            if !files.iter().any(|(path, _)| path == RESOLVER) {
+                files.extend(fs::read_to_string(RESOLVER).map(|text| (RESOLVER.into(), text)));
+            }
             let top = disposable::add_system(&mut plan, spec, root, (program, users))?;
             for file in
                 root.mounted_files.iter().filter(|it| !files.iter().any(|own| own.0 == **it))

@@ -72,6 +72,10 @@ pub(crate) fn attach(mount: impl AsFd, target: &Path) -> io::Result<()> {
         .map_err(cannot(format_args!("mount `{}`", target.display())))
 }
 
+pub(super) fn is_read_only(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
 /// Makes the mount at `target` read-only.
 pub(crate) fn make_read_only(target: &Path) -> io::Result<()> {
     let remount = || {

@@ -13,8 +13,8 @@ use rustix::fs::{FileType, fstat};
 use steading_base::{format_error_chain, if_exists};
 
 use super::mounts;
-use crate::exec::isolation::handle::Overlay;
-use crate::exec::isolation::{Spec, cannot};
+use crate::exec::isolation::cannot;
+use crate::exec::isolation::spec::{Overlay, Spec};
 
 /// What appears at one path of the job's root.
 #[derive(Debug)]

@@ -64,7 +64,7 @@ impl FileSelection {
         let mut roots = globs::search_roots(&globs);
         roots.sort();
         if !hidden {
-            rows.extend(hidden_exclusions(&roots));
+            rows.extend(hidden_exclusions(&roots, workspace));
         }
         let searched = roots.iter().map(|root| Path::new("/").join(root)).collect();
         Ok(Self { patterns: Patterns::parse(&rows)?, search_roots: searched })
@@ -122,8 +122,8 @@ impl FileSelection {
 }
 
 /// Returns the patterns that exclude hidden files. A search root may be inside a hidden directory,
-/// but may not be hidden itself.
-fn hidden_exclusions(roots: &[PathBuf]) -> Vec<String> {
+/// but may not be hidden itself, unless it is the workspace of a repository such as `.github`.
+fn hidden_exclusions(roots: &[PathBuf], workspace: &Path) -> Vec<String> {
     // If all search roots are in the same hidden directory, or in none, one exclusion pattern covers
     // any number of them.
     let hidden_ancestors = roots.iter().map(|root| root.ancestors().find(|it| is_hidden(it)));
@@ -133,7 +133,8 @@ fn hidden_exclusions(roots: &[PathBuf]) -> Vec<String> {
         tops = roots.iter().map(|root| escape(root)).collect();
     }
     let named =
-        roots.iter().filter(|root| is_hidden(root)).map(|root| format!("!{}", escape(root)));
+        roots.iter().filter(|root| is_hidden(root) && Path::new("/").join(root) != workspace);
+    let named = named.map(|root| format!("!{}", escape(root)));
     let below =
         |top: String| if top.is_empty() { "!**/.*".to_owned() } else { format!("!{top}/**/.*") };
     named.chain(tops.into_iter().map(below)).collect()
