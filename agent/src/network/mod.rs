@@ -188,7 +188,7 @@ impl Networks {
                 Ok(running) => {
                     // The fallback is the normal case for other users.
                     if geteuid().is_root() {
-                        tracing::info!(reasons, "jobs connect through {}", stack.program());
+                        tracing::warn!(reasons, "jobs connect through {}", stack.program());
                     } else {
                         tracing::debug!(reasons, "jobs connect through {}", stack.program());
                     }

@@ -78,11 +78,17 @@ fn outermost(dirs: BTreeSet<PathBuf>) -> Vec<PathBuf> {
     dirs.iter().filter(|dir| !is_shown(dir)).cloned().collect()
 }
 
-/// Returns the files that the symlinks in `dir` lead to.
+/// Returns the files that the symlinks in `dir` lead to, and the symlinks on the way.
 fn link_targets(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let links = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_symlink()));
-    links.flat_map(|link| link.path().canonicalize()).filter(|it| it.is_file()).collect()
+    let follow = |link: &PathBuf| {
+        let target = link.parent()?.join(fs::read_link(link).ok()?);
+        Some(target.parent()?.canonicalize().ok()?.join(target.file_name()?))
+    };
+    // A link that ends at a file has no loop.
+    let links = links.map(|link| link.path()).filter(|link| link.is_file());
+    links.flat_map(|link| std::iter::successors(follow(&link), follow)).collect()
 }
 
 fn is_system(path: &Path) -> bool {

@@ -159,7 +159,6 @@ fn private_engine_grants_no_extra_privileges() {
     let Some(farm) = Farm::new() else { return };
     farm.place.write("src/a", "");
     let lock = farm.place.path().join("agent/work/LOCK");
-    assert!(lock.exists());
     let tries = format!(
         "cat /all/etc/shadow; touch /all/root/mine; ls /all/root; test -e /all{} || echo hidden",
         lock.display()
@@ -182,6 +181,7 @@ fn private_engine_grants_no_extra_privileges() {
         line.contains("permission denied") || line.contains("not permitted")
     });
     assert!(denied.count() >= 4 && said.out.contains("a | hidden"), "{said}");
+    assert!(lock.exists());
 }
 
 #[test]

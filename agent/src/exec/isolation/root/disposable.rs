@@ -126,7 +126,7 @@ fn add_sysfs(plan: &mut Plan, spec: &Spec) -> io::Result<()> {
     // A new sysfs lists the interfaces of the job's network instead of the host's.
     let read_only = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let sysfs = match spec.network {
-        Network::Host => mounts::clone(Path::new("/sys")),
+        Network::Host => mounts::clone_tree(Path::new("/sys")),
         Network::Own | Network::Join(_) => mounts::create("sysfs", &[], read_only),
     };
     plan.add("/sys", Entry::ReadOnlyMount(sysfs?));
