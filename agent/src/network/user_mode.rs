@@ -31,8 +31,9 @@ use crate::exec::isolation::Namespaces;
 /// error, so that the agent sees the stack exit.
 const WATCHDOG: &str = r#""$@" </dev/null & exec 2>&-; trap '' TERM; read -r _; kill 0; wait"#;
 
-/// The stack splits packets for the real network, so larger ones only save work.
-const MTU: u32 = 65520;
+/// The stack splits packets for the real network, so larger ones save work. With the maximum of
+/// 65,520 bytes, however, uploads through Debian 12's pasta stall.
+const MTU: u32 = 16_000;
 
 /// How long a stack may take to start, and how often to check.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -64,12 +64,21 @@ impl Slot {
         Ok(self.supervisor.as_mut().expect("it was put there"))
     }
 
-    /// Kills what the job left running; see [`Supervisor::end_job`].
+    /// Kills what the job left running; see [`Supervisor::end_job`]. Unchanged namespaces are kept.
     pub(super) async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
         let Some(supervisor) = &mut self.supervisor else { return Ok(Leftovers::default()) };
         let unseen = !supervisor.has_accessed_workspace();
-        let left = supervisor.end_job().await?;
-        self.isolated = None;
+        let is_kept = self.isolated.as_mut().is_some_and(|isolated| {
+            isolated.is_used = true;
+            supervisor.has_left_nothing() && isolated.is_usable()
+        });
+        let mut left = Leftovers::default();
+        if is_kept {
+            supervisor.end_job_keeping_namespaces().await?;
+        } else {
+            left = supervisor.end_job().await?;
+            self.isolated = None;
+        }
         self.untouched = unseen;
         Ok(left)
     }

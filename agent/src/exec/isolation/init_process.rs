@@ -30,6 +30,7 @@ const NO_PROCESS: Pid = Pid::from_raw(i32::MAX);
 pub(crate) struct InitProcess {
     pid: Pid,
     dir: PathBuf,
+    keeps_files: bool,
     /// Init exits when this connection closes.
     lifeline: Channel,
 }
@@ -54,7 +55,8 @@ impl InitProcess {
         raises_oom_score: bool,
     ) -> io::Result<(Self, Started)> {
         let (ours, theirs) = UnixStream::pair()?;
-        let mut init = Self { pid: NO_PROCESS, dir: spec.dir.clone(), lifeline: Channel(ours) };
+        let (dir, lifeline) = (spec.dir.clone(), Channel(ours));
+        let mut init = Self { pid: NO_PROCESS, dir, keeps_files: false, lifeline };
         remove_tree(&init.dir)
             .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&init.dir))
             .map_err(cannot(format_args!("create `{}`", init.dir.display())))?;
@@ -103,6 +105,11 @@ impl InitProcess {
         Ok(reply.into_result().map(|_| (pid, RemoteChild(channel))))
     }
 
+    /// Leaves the job's root for the agent to delete, which may first measure its size.
+    pub(crate) fn keep_files(mut self) {
+        self.keeps_files = true;
+    }
+
     fn exchange(&self, setup: &Setup) -> io::Result<Reply> {
         // If the other side has failed, its reply explains more than the broken pipe.
         let _ = self.lifeline.send(setup, &[]);
@@ -113,7 +120,9 @@ impl InitProcess {
 
 impl Drop for InitProcess {
     fn drop(&mut self) {
-        if let Err(error) = remove_tree(&self.dir) {
+        if !self.keeps_files
+            && let Err(error) = remove_tree(&self.dir)
+        {
             eprintln!("cannot delete `{}`: {error}", self.dir.display());
         }
     }

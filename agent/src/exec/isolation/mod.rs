@@ -22,6 +22,7 @@
 //! - [`root`] is the only place where a job's root is assembled.
 
 mod channel;
+mod fingerprint;
 mod handle;
 mod init;
 mod init_process;
@@ -35,11 +36,13 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::io;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use nix::unistd::Pid;
 
 pub use channel::Failure;
+pub(crate) use fingerprint::Fingerprint;
 pub use handle::Namespaces;
 pub(crate) use init_process::{InitProcess, RemoteChild, Started};
 pub use spec::{DisposableRoot, Ids, Layer, Network, Overlay, Root, Spec, View};
@@ -75,10 +78,13 @@ pub(crate) fn is_init(pid: Pid) -> bool {
     arguments.ends_with(format!("\0{SUB_COMMAND}\0{INIT_FLAG}\0").as_bytes())
 }
 
-/// Whether this process runs in a user namespace, as in a pod with `hostUsers: false`.
+/// Whether this process was started in a user namespace, as in a pod with `hostUsers: false`.
 pub(crate) fn in_user_namespace() -> bool {
-    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    !map.is_empty() && !map.split_whitespace().eq(["0", "0", "4294967295"])
+    static IS_INSIDE: LazyLock<bool> = LazyLock::new(|| {
+        let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+        !map.is_empty() && !map.split_whitespace().eq(["0", "0", "4294967295"])
+    });
+    *IS_INSIDE
 }
 
 /// Returns a function that prefixes an error with the operation that failed.

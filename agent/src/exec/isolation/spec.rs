@@ -10,7 +10,7 @@ use crate::exec::uids::SUBORDINATES;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
     /// A directory that the job cannot reach, for the writable layers and the control socket. It is
-    /// created with the namespaces and deleted with them.
+    /// created with the namespaces, and the agent deletes it after the job.
     pub dir: PathBuf,
     pub view: View,
     pub root: Root,

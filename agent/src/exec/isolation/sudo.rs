@@ -131,7 +131,7 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
     }
 
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2])?;
-    let init = UnixStream::connect(SOCKET).context("this user may not run sudo")?;
+    let init = UnixStream::connect(SOCKET).context("cannot reach the job's init process")?;
     let (init, for_signals) = (Channel(init.try_clone()?), Channel(init));
     let streams = (io::stdin(), io::stdout(), io::stderr());
     let streams = [streams.0.as_fd(), streams.1.as_fd(), streams.2.as_fd()];

@@ -34,6 +34,9 @@ pub(super) const PROGRAM_IN_JOB: &str = "/run/steading/stead";
 /// `sudo` package, whose set-uid binary would not work.
 const SUDO_DIRS: [&str; 2] = ["bin", "local/bin"];
 
+/// The directory of `/etc` in which workflows allow users to run `sudo`. Its files have no effect.
+const SUDOERS: &str = "sudoers.d";
+
 /// The directory in which steps install tools without `sudo`, as on GitHub's runners, and the depth
 /// of its subdirectories that are writable too.
 const LOCAL: (&str, usize) = ("/usr/local", 2);
@@ -196,6 +199,9 @@ impl Mask {
             if let Some(copy) = if_exists(stand_in(path))?.filter(|copy| copy.is_dir()) {
                 setxattr(&copy, opaque, b"y", XattrFlags::empty())?;
             }
+        }
+        if layer == Path::new("/etc") && !layer.join(SUDOERS).exists() {
+            create_empty(&top.join(SUDOERS), &fs::metadata(layer)?)?;
         }
         for dir in open_dirs(layer) {
             fs::set_permissions(stand_in(&dir)?, Permissions::from_mode(0o777))?;

@@ -89,6 +89,7 @@ struct EventLoop {
     reaper: Reaper,
     /// The inheritable process settings at startup.
     inherited: Inherited,
+    inherited_from_init: Option<Inherited>,
 }
 
 impl EventLoop {
@@ -120,7 +121,8 @@ impl EventLoop {
             processes: options.processes,
             init: None,
             reaper: Reaper::new(options.user),
-            inherited: Inherited::now(),
+            inherited: Inherited::of(Pid::this()),
+            inherited_from_init: None,
         })
     }
 
@@ -230,11 +232,7 @@ impl EventLoop {
                 self.shutting_down = true;
                 self.cancel(|_| true);
             }
-            Request::Deadline(0) => {
-                self.shutting_down = false;
-                self.deadline_ms = None;
-                self.thaw()?;
-            }
+            Request::Deadline(0) => self.reset_lease()?,
             Request::Deadline(at_ms) => {
                 // Never move the deadline earlier, because renewals can arrive out of order.
                 let at_ms = self.deadline_ms.map_or(at_ms, |old| old.max(at_ms));
@@ -247,13 +245,12 @@ impl EventLoop {
                 self.kill_all();
                 self.reset_job_state();
             }
+            Request::KeepNamespaces => self.reset_lease()?,
             Request::EndJob => {
                 let left = self.kill_all();
                 let left = Leftovers { changed: self.inherited.has_changed(), ..left };
-                self.report(&Report::JobEnded(left));
-                // Do not keep the agent waiting while the job's root is deleted.
-                self.write_reports()?;
                 self.reset_job_state();
+                self.report(&Report::JobEnded(left));
             }
             Request::Fence => self.fence(),
         }
@@ -266,7 +263,16 @@ impl EventLoop {
         self.shutting_down = false;
         self.deadline_ms = None;
         self.frozen_since_ms = None;
-        self.init = None;
+        self.inherited_from_init = None;
+        if let Some(init) = self.init.take() {
+            init.keep_files();
+        }
+    }
+
+    fn reset_lease(&mut self) -> io::Result<()> {
+        self.shutting_down = false;
+        self.deadline_ms = None;
+        self.thaw()
     }
 
     fn init_pid(&self) -> Option<Pid> {
@@ -276,6 +282,7 @@ impl EventLoop {
     fn isolate(&mut self, spec: Spec) {
         let outcome = match InitProcess::start(spec, self.processes, self.oom_score.is_some()) {
             Ok((init, started)) => {
+                self.inherited_from_init = Some(Inherited::of(init.pid()));
                 self.init = Some(init);
                 Ok(started)
             }
@@ -448,7 +455,9 @@ impl EventLoop {
                 self.strays.push(pipe);
             }
         }
-        if self.reaper.has_nothing(self.init_pid()) && !self.inherited.has_changed() {
+        if self.reaper.has_nothing(self.init_pid())
+            && !self.inherited_from_init.iter().chain([&self.inherited]).any(Inherited::has_changed)
+        {
             self.report(&Report::NothingLeft(line));
         }
         self.report(&Report::Exited(line, running.exit));

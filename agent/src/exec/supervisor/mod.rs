@@ -399,6 +399,16 @@ impl Supervisor {
         Ok(left)
     }
 
+    /// Ends a job that [has left nothing](Self::has_left_nothing), and keeps its namespaces for the
+    /// next job.
+    pub(crate) async fn end_job_keeping_namespaces(&mut self) -> Result<(), SupervisorError> {
+        (self.accessed_workspace, self.watch) = (false, None);
+        self.lease.send(&Request::KeepNamespaces).await?;
+        self.lease.forget();
+        self.lease.mark_idle();
+        Ok(())
+    }
+
     async fn job_ended(&mut self) -> Result<Leftovers, SupervisorError> {
         loop {
             if let Report::JobEnded(left) = self.reports.next().await? {

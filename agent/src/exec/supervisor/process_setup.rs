@@ -45,25 +45,26 @@ pub(super) struct Options {
     pub(super) user: Option<u32>,
 }
 
-/// Detects changes to the settings that every child inherits from the supervisor.
+/// Detects changes to the settings that every child inherits from the supervisor or from init.
 ///
 /// A job that runs as the same user can change them, for example with `prlimit --pid $PPID`,
 /// `renice`, `chrt` or `taskset`. Changes by `ionice` are not detected.
 #[derive(Debug)]
 pub(super) struct Inherited {
+    pid: Pid,
     /// The `/proc` files, kept open because they are read after every step.
     files: [Option<File>; 2],
     initial: Settings,
 }
 
 impl Inherited {
-    pub(super) fn now() -> Self {
-        let files = ["/proc/self/stat", "/proc/self/limits"].map(|path| File::open(path).ok());
-        Self { initial: Settings::read(&files), files }
+    pub(super) fn of(pid: Pid) -> Self {
+        let files = ["stat", "limits"].map(|name| File::open(format!("/proc/{pid}/{name}")).ok());
+        Self { pid, initial: Settings::read(pid, &files), files }
     }
 
     pub(super) fn has_changed(&self) -> bool {
-        Settings::read(&self.files) != self.initial
+        Settings::read(self.pid, &self.files) != self.initial
     }
 }
 
@@ -76,7 +77,7 @@ struct Settings {
 }
 
 impl Settings {
-    fn read(files: &[Option<File>; 2]) -> Self {
+    fn read(pid: Pid, files: &[Option<File>; 2]) -> Self {
         let [stat, limits] = files.each_ref().map(|file| {
             let mut bytes = [0; PROC_FILE_BYTES_MAX];
             let length = file.as_ref().and_then(|it| it.read_at(&mut bytes, 0).ok()).unwrap_or(0);
@@ -87,7 +88,7 @@ impl Settings {
         let scheduling = fields.filter(|(number, _)| [19, 40, 41].contains(number));
         Self {
             scheduling: scheduling.map(|(_, field)| field.to_owned()).collect(),
-            processors: sched_getaffinity(Pid::this()).ok(),
+            processors: sched_getaffinity(pid).ok(),
             limits,
         }
     }

@@ -39,6 +39,8 @@ pub(crate) enum Request {
     EndJob,
     /// Ends the job without a response. Used after [`Report::NothingLeft`].
     EndJobSilently,
+    /// Like [`Self::EndJobSilently`], but leaves the namespaces for the next job.
+    KeepNamespaces,
     /// Kills all processes immediately, because the lease was revoked.
     Fence,
     /// Cancels current and future commands with a shorter grace period, because the machine is
@@ -84,6 +86,7 @@ impl Request {
             Self::CancelForShutdown => frame(6, &[]),
             Self::EndJobSilently => frame(9, &[]),
             Self::Isolate(spec) => frame(10, &json(spec)),
+            Self::KeepNamespaces => frame(11, &[]),
         }
     }
 
@@ -102,6 +105,7 @@ impl Request {
             6 => Ok(Self::CancelForShutdown),
             9 => Ok(Self::EndJobSilently),
             10 => Ok(Self::Isolate(serde_json::from_slice(payload)?)),
+            11 => Ok(Self::KeepNamespaces),
             _ => Err(invalid("request type")),
         }
     }

@@ -12,7 +12,7 @@
 
 use std::io;
 
-use steading_base::blocking;
+use steading_base::{blocking, off_thread};
 use steading_cas::remove_tree;
 
 use super::slot_setup::prepare;
@@ -23,6 +23,7 @@ use crate::session::slots::SlotGuard;
 /// Deletes the job's files. If that fails, [`release_slot`] handles the remaining files later.
 pub(crate) async fn clean(agent: &Agent, place: &mut SlotGuard<'_>) {
     let Some(workspace) = place.workspace.clone().filter(|_| !place.is_retired()) else { return };
+    remove_root(agent, place).await;
     match blocking(move || workspace.clear()).await {
         Ok(Ok(())) => place.untouched = true,
         Ok(Err(error)) => {
@@ -41,9 +42,10 @@ pub(crate) async fn clean(agent: &Agent, place: &mut SlotGuard<'_>) {
 pub(crate) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>>) {
     let Some(mut place) = place.take() else { return };
     // A job that ended before its first step still has its namespaces.
-    if place.isolated.is_some() && place.end_job().await.is_err() {
+    if place.isolated.as_ref().is_some_and(|it| !it.is_used) && place.end_job().await.is_err() {
         place.discard().await;
     }
+    remove_root(agent, &place).await;
     let (slot, spoiled, unseen) = (place.index, place.is_retired(), place.untouched);
     let (root, create) = (agent.data_dir.slot(slot), agent.create_workspace(slot));
     let (workspace, apart) =
@@ -80,4 +82,15 @@ async fn release_prepared(agent: &Agent, mut place: SlotGuard<'_>) {
         Box::pin(prepare(agent, &mut place)).await;
     }
     place.release_clean();
+}
+
+/// Deletes the layers of the job's root, unless its namespaces are kept for the next job.
+async fn remove_root(agent: &Agent, place: &SlotGuard<'_>) {
+    let layers = agent.data_dir.namespaces(place.index);
+    if place.isolated.is_none()
+        && layers.exists()
+        && let Err(error) = off_thread(move || remove_tree(&layers)).await
+    {
+        tracing::warn!(%error, slot = place.index, "cannot remove the job's root");
+    }
 }

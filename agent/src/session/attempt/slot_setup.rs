@@ -46,10 +46,13 @@ pub(super) async fn set_up(
     (place.workspace, place.untouched) = (Some(workspace.clone()), false);
     let workspace = with_home(agent, workspace);
     let mounted = workspace.clone().with_mounts(true);
-    if let Some(features) = features_for(agent, job, &workspace) {
-        isolate(agent, place, &mounted, features).await.map_err(|error| {
+    match features_for(agent, job, &workspace) {
+        Some(features) => isolate(agent, place, &mounted, features).await.map_err(|error| {
             JobEnd::lost(format!("cannot isolate the job: {}", format_error_chain(&error)))
-        })?;
+        })?,
+        // The supervisor would run this job in the previous job's namespaces.
+        None if place.isolated.is_some() => place.discard().await,
+        None => (),
     }
     let network = place.isolated.as_ref().map(|it| it.network.clone()).unwrap_or_default();
     network.forward_urls(FORGE_URLS.iter().filter_map(|name| github[name].as_str())).await;

@@ -6,10 +6,11 @@
 
 mod features;
 mod toolchains;
+mod turns;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::unistd::geteuid;
@@ -20,7 +21,7 @@ use tokio::sync::OnceCell;
 use crate::config::{Config, ContainersSetting, IsolationSetting, RunAs};
 use crate::containers::{JOB_SOCKET, SOCKET_LINK, has_engine_socket};
 use crate::exec::isolation::{
-    Failure, Ids, Namespaces, Network, Root, Spec, System, in_user_namespace,
+    Failure, Fingerprint, Ids, Namespaces, Network, Root, Spec, System, in_user_namespace,
 };
 use crate::exec::limits::Confinement;
 use crate::exec::supervisor::Supervisor;
@@ -32,6 +33,7 @@ use crate::session::host::data_dir::MASKS;
 pub(super) use features::Features;
 pub use features::IsolationReport;
 use features::Support;
+use turns::{Turn, Turns};
 
 /// Why jobs have no disposable root if the firewall cannot tell root in a job from the agent.
 const ROOT_EVADES_FIREWALL: &str = "on this machine's network, root in a job could reach cloud \
@@ -54,9 +56,7 @@ pub(super) struct Isolator {
     support: OnceCell<Support>,
     survey: Mutex<Survey>,
     toolchains: OnceLock<Vec<PathBuf>>,
-    /// Held by the running job if jobs cannot have separate networks.
-    turn: tokio::sync::Mutex<()>,
-    turns_explained: Once,
+    turns: Turns,
 }
 
 /// The latest survey of the host's system directories.
@@ -74,6 +74,10 @@ pub(super) struct Isolated {
     pub(super) network: JobNetwork,
     spec: Spec,
     created: Instant,
+    /// `None` if changes cannot be detected.
+    fingerprint: Option<Fingerprint>,
+    /// Whether an earlier job has had these namespaces.
+    pub(super) is_used: bool,
     /// Keeps the masks of a disposable root on the disk.
     _system: Option<Arc<System>>,
 }
@@ -98,6 +102,15 @@ pub(super) enum IsolationError {
     Network(Failure),
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
+}
+
+impl Isolated {
+    /// Whether a job would find these namespaces as good as new ones.
+    pub(super) fn is_usable(&self) -> bool {
+        let is_unchanged = |it: &Fingerprint| it.matches(&self.spec, &self.namespaces);
+        self.created.elapsed() < PREPARED_AGE_MAX
+            && (!self.is_used || self.fingerprint.as_ref().is_some_and(is_unchanged))
+    }
 }
 
 impl Isolator {
@@ -128,8 +141,7 @@ impl Isolator {
             support: OnceCell::new(),
             survey: Mutex::default(),
             toolchains: OnceLock::new(),
-            turn: tokio::sync::Mutex::default(),
-            turns_explained: Once::new(),
+            turns: Turns::default(),
         }
     }
 
@@ -155,22 +167,12 @@ impl Isolator {
     }
 
     /// Waits until no other job runs, if jobs would otherwise share a network by accident.
-    pub(super) async fn take_turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    pub(super) async fn take_turn(&self) -> Option<Turn<'_>> {
         // Until the host has been tested, assume that it cannot provide separate networks.
         if !self.wanted().network || self.report().is_some_and(|report| report.network.is_ok()) {
             return None;
         }
-        if let Ok(turn) = self.turn.try_lock() {
-            return Some(turn);
-        }
-        let Some(why) = self.why_serial() else { return Some(self.turn.lock().await) };
-        self.turns_explained.call_once(|| {
-            tracing::warn!(
-                "running one job at a time, because jobs cannot have separate networks: {why}; pass \
-                 `--network shared` to run them concurrently on this machine's network"
-            );
-        });
-        Some(self.turn.lock().await)
+        Some(self.turns.take(self.why_serial()).await)
     }
 
     /// Makes the next job's root reflect the current mounts and private files of the host.
@@ -179,7 +181,7 @@ impl Isolator {
     }
 
     /// Returns namespaces with those of the features in `wanted` that the host supports, or `None`
-    /// if it supports no namespaces. `prepared` holds the supervisor's unused namespaces, if any.
+    /// if it supports no namespaces. `prepared` holds the supervisor's current namespaces, if any.
     pub(super) async fn isolate(
         &self,
         mut request: Request<'_>,
@@ -192,7 +194,7 @@ impl Isolator {
         };
         let (spec, system) = self.spec(&request, wanted.and(supported)).await?;
         match prepared {
-            Some(it) if it.spec == spec && it.created.elapsed() < PREPARED_AGE_MAX => Ok(Some(it)),
+            Some(it) if it.spec == spec && it.is_usable() => Ok(Some(it)),
             stale => {
                 drop(stale);
                 let created = self.create(request.supervisor, spec, system).await;
@@ -248,12 +250,22 @@ impl Isolator {
         spec: Spec,
         system: Option<Arc<System>>,
     ) -> Result<Isolated, IsolationError> {
-        // End any earlier namespaces that no job has used.
+        // End any earlier namespaces.
         supervisor.end_job().await?;
         let namespaces = supervisor.isolate(spec.clone()).await??;
         let network = self.networks.connect(&namespaces).await;
         let network = network.map_err(|error| IsolationError::Network(error.into()))?;
-        Ok(Isolated { namespaces, network, spec, created: Instant::now(), _system: system })
+        let (fingerprint, created) =
+            (Fingerprint::take(&spec, &namespaces).await.ok(), Instant::now());
+        Ok(Isolated {
+            namespaces,
+            network,
+            spec,
+            created,
+            fingerprint,
+            is_used: false,
+            _system: system,
+        })
     }
 
     async fn spec(

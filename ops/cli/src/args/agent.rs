@@ -146,11 +146,11 @@ pub struct Agent {
     /// you pass `--network own`.
     #[arg(long, value_name = "USER", value_enum)]
     pub user: Option<JobUser>,
-    /// Share this directory of the machine with all jobs (repeatable)
+    /// Share this directory, file or socket of the machine with all jobs (repeatable)
     ///
     /// With `--user per-slot`, a job otherwise sees only disposable copies of the system
     /// directories and of the tools on the agent's PATH.
-    #[arg(long = "mount", value_name = "DIR")]
+    #[arg(long = "mount", value_name = "PATH")]
     pub mounts: Vec<PathBuf>,
     #[command(flatten)]
     pub networks: super::JobNetworks,

@@ -141,3 +141,35 @@ fn steps_may_open_as_many_files_as_on_github_whatever_the_terminal_allows() {
     bounded.args(run.get_args()).current_dir(place.path());
     CommandOutput::of(bounded.output().unwrap()).assert_exit(0);
 }
+
+#[test]
+fn next_job_gets_new_namespaces_after_any_change_to_them() {
+    let first_process = run(&TestDir::empty(), 1, &["test $PPID = 1"]);
+    // A warning means that some of the changes would reach this machine.
+    let is_isolated = first_process.out.contains("1 succeeded") && first_process.err.is_empty();
+    if !nix::unistd::geteuid().is_root() || !is_isolated {
+        return steading_capabilities::skip("root", "the changes need root and namespaces");
+    }
+    // Process IDs start again in a new PID namespace.
+    let is_reused = |change: &str| {
+        let place = TestDir::empty();
+        let mut command = command(&place, &format!("{{it: {}}}", job(2, &["echo pid $$", change])));
+        let output = CommandOutput::of(command.arg("--verbose").output().unwrap()).assert_exit(0);
+        let pids = Vec::from_iter(output.out.lines().filter_map(|line| line.split_once("| pid ")));
+        assert_eq!(pids.len(), 2, "{output}");
+        pids[0].1 != pids[1].1
+    };
+    assert!(is_reused("touch file ~/file /tmp/file"));
+    for change in [
+        "touch /dev/shm/file",
+        "mkdir /directory",
+        "echo 127.0.0.1 name >> /etc/hosts",
+        "touch /usr/steading-test",
+        "mount -t tmpfs none /tmp",
+        "! echo > /dev/tcp/127.0.0.1/1",
+        "renice -n 5 $PPID",
+        "sleep 100 > /dev/null 2>&1 &",
+    ] {
+        assert!(!is_reused(change), "{change}");
+    }
+}

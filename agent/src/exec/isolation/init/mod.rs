@@ -6,7 +6,7 @@ mod server;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 
 use nix::sched::{CloneFlags, setns, unshare};
@@ -36,10 +36,10 @@ pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
         configure_network()?;
     }
     let overlays = root::assemble(&spec, &program, users.as_ref())?;
-    match users.zip(spec.view.user) {
-        Some((users, (_, group))) => {
+    match users {
+        Some(users) => {
             become_root_of(&users).map_err(cannot("enter the job's user namespace"))?;
-            listeners.push(listen_for_sudo(group).map_err(cannot("create the socket of sudo"))?);
+            listeners.push(listen_for_sudo().map_err(cannot("create the socket of sudo"))?);
         }
         None if geteuid().is_root() => (),
         None => {
@@ -134,10 +134,9 @@ fn become_root_of(users: &File) -> io::Result<()> {
     Ok(setresuid(user, user, user)?)
 }
 
-/// Accepts requests from root and from the steps' `group`.
-fn listen_for_sudo(group: u32) -> io::Result<UnixListener> {
+/// Accepts requests from every user of the job, because workflows add users to `/etc/sudoers.d`.
+fn listen_for_sudo() -> io::Result<UnixListener> {
     let listener = UnixListener::bind(sudo::SOCKET)?;
-    chown(sudo::SOCKET, None, Some(group))?;
-    fs::set_permissions(sudo::SOCKET, Permissions::from_mode(0o660))?;
+    fs::set_permissions(sudo::SOCKET, Permissions::from_mode(0o666))?;
     Ok(listener)
 }

@@ -139,6 +139,8 @@ fn disposable_root(outcome: Result<(), String>, machine: &Machine) -> Finding {
             .to_owned()
     };
     let state = match outcome {
+        // Without root, the probe has tested the disposable toolchains of `stead run` instead.
+        Ok(()) if !machine.is_root => State::Missing { why: "requires root".to_owned(), remedy },
         Ok(()) => State::Found("an agent's jobs can use `sudo` (not in `stead run`)".to_owned()),
         Err(why) => State::Missing { why, remedy },
     };
