@@ -39,6 +39,9 @@ test "$(id -u)" != 0
 test "$(sudo id -u)" = 0
 test "$(sudo -n -u nobody id -un)" = nobody
 test "$(sudo pwd)" = "$PWD"
+test "$(umask 077; sudo sh -c umask)" = 0077
+test "$(sudo unshare --net sudo -u runner readlink /proc/self/ns/net)" != "$(readlink /proc/self/ns/net)"
+test -d /etc/sudoers.d
 export KEPT=yes
 test "$(sudo -E sh -c 'echo $KEPT')" = yes
 test "$(sudo GIVEN='a b' sh -c 'echo "$GIVEN"')" = 'a b'
