@@ -165,7 +165,7 @@ impl Slots {
     }
 
     pub(super) fn are_all_lost(&self) -> bool {
-        self.permits.is_closed()
+        self.state.lock().open == 0
     }
 
     /// Stops all supervisors and their processes.
