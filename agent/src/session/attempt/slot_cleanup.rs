@@ -78,7 +78,7 @@ pub(crate) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>
 }
 
 async fn release_prepared(agent: &Agent, mut place: SlotGuard<'_>) {
-    if agent.prepares_slots() && !agent.is_low_on_space() {
+    if agent.prepares_slots() && !agent.is_low_on_space() && !agent.is_leaving() {
         Box::pin(prepare(agent, &mut place)).await;
     }
     place.release_clean();
