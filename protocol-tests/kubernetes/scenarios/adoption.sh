@@ -82,13 +82,14 @@ scenario() {
   done
   record "$previous" "$state/before" "${runs[@]}"
   held=$(new_repository held)
-  held=$("$previous" submit --json "$held" | jq --raw-output .run)
+  # The pods of 0.2.0 have no shared volume, but its jobs see the pod's own /usr.
+  held=$("$previous" submit --json --var SHARED=/usr/local "$held" | jq --raw-output .run)
   wait_for 120 "the held job to start" busy_agent
   pod=$(busy_agent)
 
   adopt
 
-  kubectl --namespace steading-agents exec "$pod" -- sh -c 'mkdir /shared && touch /shared/released'
+  kubectl --namespace steading-agents exec "$pod" -- touch /usr/local/released
   timeout 2m stead watch --json "$held" | expect "that the running job passes" '.result == "success"'
   wait_for 300 "the old pods to be replaced" only_current_images
   record stead "$state/after" "${runs[@]}"

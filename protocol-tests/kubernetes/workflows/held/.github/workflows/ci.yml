@@ -4,4 +4,4 @@ jobs:
   wait:
     runs-on: ubuntu-latest
     steps:
-      - run: echo waiting; until test -e /shared/released; do sleep 1; done
+      - run: echo waiting; until test -e ${{ vars.SHARED || '/shared' }}/released; do sleep 1; done
