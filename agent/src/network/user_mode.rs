@@ -55,8 +55,8 @@ pub(super) struct RunningStack {
 }
 
 impl Stack {
-    /// The stacks in order of preference.
-    pub(super) const ALL: [Self; 2] = [Self::Pasta, Self::Slirp4netns];
+    /// The stacks in order of preference. Debian 12's pasta can reset a large, fast upload.
+    pub(super) const ALL: [Self; 2] = [Self::Slirp4netns, Self::Pasta];
 
     pub(super) fn program(self) -> &'static str {
         match self {

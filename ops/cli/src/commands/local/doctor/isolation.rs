@@ -87,7 +87,7 @@ impl Machine {
         } else {
             steps.extend(self.sysctl_remedy());
             if !self.has_user_mode_network {
-                steps.push("install passt or slirp4netns".to_owned());
+                steps.push("install slirp4netns or passt".to_owned());
             }
             if !self.is_tun_open {
                 steps.push(format!("run `sudo modprobe tun && sudo chmod 666 {TUN}`"));
