@@ -225,6 +225,16 @@ impl Farm {
                 true => command.arg(NO_FURTHER_ACTIONS),
                 false => command.args(self.agent_options()),
             };
+            // Without root, a default agent serves only one project and fetches no commits.
+            let has = |command: &Command, option| {
+                command.get_args().any(|it| it.to_string_lossy().starts_with(option))
+            };
+            if !nix::unistd::geteuid().is_root() && !has(&command, "--user") {
+                command.arg("--user=self");
+                if !has(&command, "--network") {
+                    command.arg("--network=own");
+                }
+            }
         }
         self.start_command(name, command, capture)
     }

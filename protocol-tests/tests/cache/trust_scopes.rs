@@ -31,6 +31,9 @@ const MAIN: [&str; 2] = ["--ref", "main"];
 
 #[test]
 fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_quarantine() {
+    if !nix::unistd::geteuid().is_root() {
+        return skip("root", "only root can run untrusted jobs beside other jobs");
+    }
     let team = Team::start();
     let agent = team.agent("a");
     let as_main = |more: &[&str]| team.submit(&[&MAIN, more].concat());

@@ -35,7 +35,15 @@ const SCENARIOS: [(&str, [&str; 3]); 62] = [
     ("home", ["echo x > ~/.settings", "sh settings.sh > out", "cat out; rm ~/.settings"]),
     ("letters", ["echo", "printf 'ä' | LANG=C wc -m > out", "cat out"]),
     ("tools", ["echo", "for t in tools/*; do sh $t; done > out", "cat out"]),
-    ("env", ["echo", "echo \"PATH=$PWD/bin:$PATH\" >> $GITHUB_ENV", "echo $PATH | tr -d ' '"]),
+    // Without root, only an uncached step has the directory with the stub that blocks `sudo`.
+    (
+        "env",
+        [
+            "echo",
+            "echo \"PATH=$PWD/bin:$PATH\" >> $GITHUB_ENV",
+            "echo $PATH | tr -d ' ' | sed 's,:[^:]*agent.refused,,'",
+        ],
+    ),
     ("cache", ["echo", "mkdir -p ~/.cache/deps; echo d > ~/.cache/deps/d", "cat ~/.cache/deps/d"]),
     (
         "tmpdir",

@@ -36,6 +36,10 @@ jobs:
 
 #[test]
 fn only_verified_runs_get_tokens_with_repository_and_ref_claims() {
+    if !nix::unistd::geteuid().is_root() {
+        let why = "only root can run untrusted jobs beside other jobs";
+        return steading_capabilities::skip("root", why);
+    }
     let farm = with_issuer(Cluster::without_agents(STEAD, 1));
     let _agent = farm.start_agent("a", 1, &["--foreign", "also"]);
     expect_success(&farm.output(&["keys", "publish", "site"]));
