@@ -61,7 +61,11 @@ pub(super) enum Reply {
     Ready(Vec<Overlay>),
     /// The request has succeeded. The new socket, or a pidfd for the new process, is attached.
     Created,
-    Exited(Status),
+    Exited {
+        status: Status,
+        /// Whether init has detected a change that rules out reusing the namespaces.
+        changed_namespaces: bool,
+    },
     Failed(Failure),
 }
 

@@ -1,8 +1,8 @@
-//! Tells whether a job has left its namespaces as it found them.
+//! Detects whether a job has changed its namespaces.
 //!
-//! Creating namespaces takes longer than a short job, so the slot's next job gets unchanged ones
-//! again. This guards against accidents only. After a job with its own user has run a process, its
-//! namespaces are never used again.
+//! Creating namespaces takes longer than a short job, so the slot's next job reuses them if they
+//! are unchanged. The check is not a security boundary, so namespaces are never reused after a job
+//! with its own user has run a process in them.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -60,8 +60,8 @@ impl Fingerprint {
         Ok(Self { state: State::read(spec, namespaces), mounts, firewall })
     }
 
-    /// Whether nothing has changed. After a change, do not ask again: the kernel reports a change
-    /// of the mounts only once.
+    /// Whether the namespaces are unchanged. Discard them if this returns false, because the kernel
+    /// reports each mount change only once and a second call could return true.
     pub(crate) fn matches(&self, spec: &Spec, namespaces: &Namespaces) -> bool {
         let mut events = vec![PollFd::new(self.mounts.as_fd(), PollFlags::POLLPRI)];
         events.extend(self.firewall.iter().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN)));

@@ -129,15 +129,17 @@ impl Drop for InitProcess {
 }
 
 impl RemoteChild {
-    /// Returns the exit status if the child has exited.
-    pub(crate) fn try_wait(&self) -> Option<Status> {
+    /// If the child has exited, returns its status and whether it has changed the namespaces.
+    pub(crate) fn try_wait(&self) -> Option<(Status, bool)> {
         if poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) != Ok(1) {
             return None;
         }
         match self.0.receive() {
-            Ok((Reply::Exited(status), _)) => Some(status),
+            Ok((Reply::Exited { status, changed_namespaces }, _)) => {
+                Some((status, changed_namespaces))
+            }
             // Init was killed, and its children with it.
-            _ => Some(Status { code: None, signal: Some(Signal::SIGKILL as i32) }),
+            _ => Some((Status { code: None, signal: Some(Signal::SIGKILL as i32) }, true)),
         }
     }
 }

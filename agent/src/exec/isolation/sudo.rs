@@ -142,7 +142,9 @@ fn run(options: &Options) -> anyhow::Result<ExitCode> {
     std::thread::spawn(move || {
         signals.forever().try_for_each(|signal| for_signals.send(&Request::Signal(signal), &[]))
     });
-    let (Reply::Exited(status), _) = init.receive()? else { anyhow::bail!("unexpected reply") };
+    let (Reply::Exited { status, .. }, _) = init.receive()? else {
+        anyhow::bail!("unexpected reply")
+    };
     if let Some(signal) = status.signal {
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }

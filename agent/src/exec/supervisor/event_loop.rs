@@ -90,6 +90,8 @@ struct EventLoop {
     /// The inheritable process settings at startup.
     inherited: Inherited,
     inherited_from_init: Option<Inherited>,
+    /// Whether init has reported a change that rules out reusing the namespaces.
+    changed_namespaces: bool,
 }
 
 impl EventLoop {
@@ -123,6 +125,7 @@ impl EventLoop {
             reaper: Reaper::new(options.user),
             inherited: Inherited::of(Pid::this()),
             inherited_from_init: None,
+            changed_namespaces: false,
         })
     }
 
@@ -264,6 +267,7 @@ impl EventLoop {
         self.deadline_ms = None;
         self.frozen_since_ms = None;
         self.inherited_from_init = None;
+        self.changed_namespaces = false;
         if let Some(init) = self.init.take() {
             init.keep_files();
         }
@@ -415,7 +419,9 @@ impl EventLoop {
             self.ended(status);
         }
         for running in &mut self.running {
-            if let Some(status) = running.remote.as_ref().and_then(RemoteChild::try_wait) {
+            if let Some((status, changed)) = running.remote.as_ref().and_then(RemoteChild::try_wait)
+            {
+                self.changed_namespaces |= changed;
                 running.ended(status);
             }
         }
@@ -456,6 +462,7 @@ impl EventLoop {
             }
         }
         if self.reaper.has_nothing(self.init_pid())
+            && !self.changed_namespaces
             && !self.inherited_from_init.iter().chain([&self.inherited]).any(Inherited::has_changed)
         {
             self.report(&Report::NothingLeft(line));

@@ -76,7 +76,7 @@ pub(super) struct Isolated {
     created: Instant,
     /// `None` if changes cannot be detected.
     fingerprint: Option<Fingerprint>,
-    /// Whether an earlier job has had these namespaces.
+    /// Whether an earlier job has run in these namespaces.
     pub(super) is_used: bool,
     /// Keeps the masks of a disposable root on the disk.
     _system: Option<Arc<System>>,
@@ -105,7 +105,7 @@ pub(super) enum IsolationError {
 }
 
 impl Isolated {
-    /// Whether a job would find these namespaces as good as new ones.
+    /// Whether the namespaces are recent and unchanged, so that the next job can use them.
     pub(super) fn is_usable(&self) -> bool {
         let is_unchanged = |it: &Fingerprint| it.matches(&self.spec, &self.namespaces);
         self.created.elapsed() < PREPARED_AGE_MAX

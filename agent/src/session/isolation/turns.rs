@@ -1,7 +1,7 @@
 //! Runs jobs one at a time where they cannot have separate networks.
 //!
-//! All agents on a machine take part, because they share its ports too. Their lock is an abstract
-//! Unix socket, which belongs to the network namespace and disappears with its process.
+//! The lock applies to all agents on a machine, because their jobs share the same ports. It is an
+//! abstract Unix socket, so the kernel releases it if the agent is killed.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -20,12 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// Keeps this agent's jobs in order.
+    /// Lets this agent's jobs acquire the machine-wide lock in the order of their arrival.
     queue: Mutex<()>,
     explained: Once,
 }
 
-/// The right to use the machine's network.
+/// Exclusive use of the machine's network, until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Turn<'a> {
     _machine: Option<UnixDatagram>,
@@ -33,7 +33,8 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turns {
-    /// Waits for the other jobs. The first job that has to wait logs the reason, `why`.
+    /// Waits until no other job uses the machine's network. `why` explains why jobs cannot have
+    /// separate networks, and is logged once, when a job first has to wait.
     pub(super) async fn take(&self, why: Option<&str>) -> Turn<'_> {
         let agent = match self.queue.try_lock() {
             Ok(guard) => guard,
@@ -42,7 +43,8 @@ impl Turns {
                 self.queue.lock().await
             }
         };
-        // An agent inside a job must not wait for that job, which has the turn already.
+        // If this agent runs inside a job, that job already holds the lock. Use a separate lock to
+        // avoid a deadlock.
         let name = match std::env::var(TRACKING_VARIABLE) {
             Ok(job) => format!("{LOCK_NAME}-{}", &blake3::hash(job.as_bytes()).to_hex()[..16]),
             Err(_) => LOCK_NAME.to_owned(),

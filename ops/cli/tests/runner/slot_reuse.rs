@@ -144,13 +144,17 @@ fn steps_may_open_as_many_files_as_on_github_whatever_the_terminal_allows() {
 
 #[test]
 fn next_job_gets_new_namespaces_after_any_change_to_them() {
-    let first_process = run(&TestDir::empty(), 1, &["test $PPID = 1"]);
-    // A warning means that some of the changes would reach this machine.
+    let network = std::fs::read_link("/proc/self/ns/net").unwrap();
+    let check =
+        format!("test $PPID = 1 -a $(readlink /proc/self/ns/net) != '{}'", network.display());
+    let first_process = run(&TestDir::empty(), 1, &[&check]);
+    // Without full isolation, the changes below would modify the machine that runs this test.
     let is_isolated = first_process.out.contains("1 succeeded") && first_process.err.is_empty();
     if !nix::unistd::geteuid().is_root() || !is_isolated {
         return steading_capabilities::skip("root", "the changes need root and namespaces");
     }
-    // Process IDs start again in a new PID namespace.
+    // A new PID namespace numbers its processes from 1, so the first steps of both jobs get the same
+    // PID unless the second job reuses the namespace.
     let is_reused = |change: &str| {
         let place = TestDir::empty();
         let mut command = command(&place, &format!("{{it: {}}}", job(2, &["echo pid $$", change])));
@@ -167,6 +171,9 @@ fn next_job_gets_new_namespaces_after_any_change_to_them() {
         "touch /usr/steading-test",
         "mount -t tmpfs none /tmp",
         "! echo > /dev/tcp/127.0.0.1/1",
+        "ipcmk --shmem 4096",
+        "echo 99 > /proc/sys/net/ipv4/ip_default_ttl",
+        "echo 1 > /proc/sys/net/ipv4/conf/lo/arp_ignore",
         "renice -n 5 $PPID",
         "sleep 100 > /dev/null 2>&1 &",
     ] {

@@ -1,6 +1,7 @@
 //! A job's init process. It completes the job's namespaces, gives up its privileges on the host,
 //! and then starts the job's processes and reaps its orphans.
 
+mod kernel_state;
 mod server;
 
 use std::fs::{self, File, Permissions};
@@ -60,7 +61,7 @@ pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
     }
     // Without a PID namespace, orphans would otherwise go to the supervisor.
     set_child_subreaper(true)?;
-    let server = server::Server::new(listeners, oom_score)?;
+    let server = server::Server::new(listeners, oom_score, kernel_state::KernelState::new(&spec))?;
     supervisor.send(&Reply::Ready(overlays), &[])?;
     server.run(supervisor)
 }

@@ -22,6 +22,7 @@ use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread
 use signal_hook::consts::SIGCHLD;
 use socket2::Socket;
 
+use super::kernel_state::KernelState;
 use crate::exec::isolation::channel::{Channel, Reply, Request};
 use crate::exec::spawn::{OomScore, reap_one, spawn};
 use crate::process::Command;
@@ -43,12 +44,14 @@ struct Children {
     /// children are reaped, so that no exit status is lost.
     clients: Mutex<BTreeMap<Pid, Arc<Channel>>>,
     oom_score: Option<OomScore>,
+    kernel_state: KernelState,
 }
 
 impl Server {
     pub(super) fn new(
         listeners: Vec<UnixListener>,
         oom_score: Option<OomScore>,
+        kernel_state: KernelState,
     ) -> io::Result<Self> {
         let (exits, wake) = UnixStream::pair()?;
         exits.set_nonblocking(true)?;
@@ -56,7 +59,7 @@ impl Server {
         for listener in &listeners {
             listener.set_nonblocking(true)?;
         }
-        let children = Arc::new(Children { clients: Mutex::default(), oom_score });
+        let children = Arc::new(Children { clients: Mutex::default(), oom_score, kernel_state });
         Ok(Self { listeners, exits, children })
     }
 
@@ -128,6 +131,7 @@ impl Children {
         streams: [OwnedFd; 3],
         client: &Arc<Channel>,
     ) -> io::Result<Pid> {
+        self.kernel_state.watch();
         // Switch the user of this thread only. The program is then looked up with that user's
         // permissions, and the child inherits the user without a `fork`.
         if let Some((uid, gid)) = command.user.take() {
@@ -159,7 +163,8 @@ impl Children {
         let mut clients = self.clients.lock();
         while let Some((child, status)) = reap_one() {
             if let Some(client) = clients.remove(&child) {
-                let _ = client.send(&Reply::Exited(status), &[]);
+                let changed_namespaces = self.kernel_state.has_changed();
+                let _ = client.send(&Reply::Exited { status, changed_namespaces }, &[]);
             }
         }
     }
