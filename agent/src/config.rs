@@ -46,6 +46,9 @@ pub struct Config {
     /// Whether the directories of failed jobs are moved to `kept/` in the data directory instead of
     /// being deleted.
     pub keeps_failed: bool,
+    /// The fraction of step cache hits, from 0 to 1, for which the step is executed anyway and its
+    /// result is compared with the stored one.
+    pub verify_cache_rate: f64,
     /// Descriptive properties of the machine, such as its zone and machine type.
     pub properties: BTreeMap<String, String>,
     /// Resource limits for jobs. `None` applies no limits, as on a developer's machine.

@@ -1,5 +1,5 @@
 //! Dispatches the hidden subcommands with which the agent re-executes its own binary, for example
-//! as a supervisor or a sandbox.
+//! as a supervisor or as a job's init process.
 
 use std::ffi::OsString;
 use std::os::fd::RawFd;
@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use nix::libc::STDERR_FILENO;
 
 use crate::exec::{isolation, run_as, supervisor};
-use crate::{containers, github_runner_hooks, native_actions, sandbox};
+use crate::{containers, github_runner_hooks, native_actions};
 
 /// Runs the hidden subcommand named in `arguments`, if any, and returns its exit code. The first
 /// argument is the program name.
@@ -37,7 +37,7 @@ pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
         containers::USER_COMMAND => containers::user_main(rest),
         containers::DOOR_COMMAND => containers::door_main(rest),
         containers::ENGINE_COMMAND => containers::engine_main(rest),
-        sandbox::SUB_COMMAND => sandbox::main(rest),
+        steading_observe::SUB_COMMAND => steading_observe::main(rest),
         _ => native_actions::main(first)?,
     })
 }

@@ -3,7 +3,6 @@
 
 mod actions;
 mod cache_proxy;
-pub mod cached;
 mod checkout_depth;
 mod cluster;
 mod config;
@@ -18,8 +17,8 @@ mod network;
 pub mod preemption;
 pub mod process;
 pub mod runner;
-pub mod sandbox;
 mod session;
+pub mod step_cache;
 mod telemetry;
 mod util;
 
@@ -45,5 +44,6 @@ pub use network::{JobNetwork, NetworkSetting};
 pub use session::{
     IsolationReport, check_unused, enter_script_path, probe_isolation, run, run_until,
 };
+pub use steading_observe::support as observation_support;
 pub use telemetry::{Health, describe};
 pub use util::traversable_dirs::{closed_to_others, command_to_open};

@@ -1,5 +1,5 @@
 //! A minimal binary that this crate's tests run instead of `stead` to execute hidden subcommands,
-//! such as the supervisor and the sandbox.
+//! such as the supervisor.
 
 use std::process::ExitCode;
 

@@ -6,7 +6,7 @@ pub(crate) mod job_file_access;
 pub mod limits;
 pub(crate) mod process_tree;
 pub(crate) mod run_as;
-mod spawn;
+pub(crate) mod spawn;
 pub mod supervisor;
 pub mod uids;
 pub(crate) mod workspace;

@@ -14,7 +14,7 @@ use rustix::process::{WaitOptions, wait};
 use serde::{Deserialize, Serialize};
 
 use super::run_as;
-use crate::process::{Command, PATH_WHEN_UNSET, fallback_shell_path};
+use crate::process::{Command, PATH_WHEN_UNSET, fallback_shell_paths};
 
 /// The running binary. Its path on disk may hold a different version after an upgrade.
 pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";
@@ -77,7 +77,7 @@ pub(super) fn spawn(command: &Command, streams: [OwnedFd; 3]) -> io::Result<Pid>
     }
     // Resolve the program here. Given a full path, the standard library uses `posix_spawn`, which
     // does not copy this process's page tables.
-    let program = if command.outside { THIS_PROGRAM.into() } else { look_up(program, command)? };
+    let program = look_up(program, command)?;
     let joins = command.user.filter(|_| !command.groups.is_empty());
     let mut process = match joins {
         Some(user) => {
@@ -117,6 +117,19 @@ pub(super) fn spawn(command: &Command, streams: [OwnedFd; 3]) -> io::Result<Pid>
         Some(_) => error,
     })?;
     Ok(Pid::from_raw(child.id() as i32))
+}
+
+/// Lists the paths at which `command` looks for `program`, in order, without accessing the file
+/// system. The first executable file among them is run.
+pub(crate) fn candidates(program: &str, command: &Command) -> Vec<PathBuf> {
+    if program.contains('/') {
+        return vec![command.cwd.join(program)];
+    }
+    let path = command.env.iter().find(|(name, _)| name == "PATH").map(|(_, path)| path.as_str());
+    let dirs = path.unwrap_or(PATH_WHEN_UNSET).split(':');
+    dirs.map(|dir| command.cwd.join(dir).join(program))
+        .chain(fallback_shell_paths(program))
+        .collect()
 }
 
 /// Reaps one exited child, if there is one. This uses rustix, because nix reaps a child killed by a
@@ -160,11 +173,8 @@ fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
     if program.contains('/') {
         return Ok(PathBuf::from(program));
     }
-    let path = command.env.iter().find(|(name, _)| name == "PATH").map(|(_, path)| path.as_str());
-    path.unwrap_or(PATH_WHEN_UNSET)
-        .split(':')
-        .map(|folder| command.cwd.join(folder).join(program))
+    candidates(program, command)
+        .into_iter()
         .find(|file| file.metadata().is_ok_and(|meta| meta.is_file() && meta.mode() & 0o111 != 0))
-        .or_else(|| fallback_shell_path(program))
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "program not found on PATH"))
 }

@@ -9,8 +9,6 @@ use std::path::Path;
 use anyhow::Context as _;
 use steading_base::try_lock;
 
-use crate::sandbox::{OUTER_ABOVE_JOB, OUTER_ID};
-
 /// The directory with the lock files that all agents on a machine share. Only root can access it.
 pub const LOCKS: &str = "/run/steading-uids";
 
@@ -18,12 +16,18 @@ pub const LOCKS: &str = "/run/steading-uids";
 const FIRST: u32 = 70_000;
 
 /// The first UID to allocate in a small user namespace, such as a pod's with 65,536 IDs. Allocation
-/// there stops below the range that contains [`OUTER_ID`], the sandboxes' UID.
+/// there stops below the reserved range, which ends at [`RESERVED_LAST`].
 pub(crate) const FIRST_IN_SMALL_NAMESPACE: u32 = 60_000;
 
+/// The last UID of a range that is never allocated to jobs.
+pub(crate) const RESERVED_LAST: u32 = 64_999;
+
+/// The distance from a job's UID to the UID that owns the job's user namespace.
+pub(crate) const NAMESPACE_OWNER_OFFSET: u32 = 500;
+
 /// The owner of the directories that a job must not modify even with `sudo`. No job has this UID in
-/// its user namespace. It is in the range that is reserved for sandboxes.
-pub(crate) const KEEPER: u32 = OUTER_ID - 1;
+/// its user namespace. It is in the reserved range.
+pub(crate) const KEEPER: u32 = RESERVED_LAST - 1;
 
 /// Number of UIDs per lock. This exceeds the number of slots of any agent.
 const RANGE: u32 = 1_000;
@@ -46,7 +50,7 @@ pub(crate) const SUBORDINATE_SLOTS: u32 = 470;
 /// Returns how many UIDs from `base` on belong to an agent that requested `count`. Locks cover
 /// whole ranges, so this can exceed `count`.
 pub(crate) const fn locked_count(base: u32, count: u32) -> u32 {
-    let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
+    let last = base.saturating_add(count.saturating_sub(1)).saturating_add(NAMESPACE_OWNER_OFFSET);
     (last / RANGE * RANGE).saturating_add(RANGE).saturating_sub(base)
 }
 
@@ -91,15 +95,16 @@ impl Uids {
             .create(dir)
             .with_context(|| format!("cannot create `{}`", dir.display()))?;
         if let Some(base) = base {
-            // Include the additional UID that each job's sandboxes use.
-            let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
+            // Include the additional UID that owns each job's user namespace.
+            let last =
+                base.saturating_add(count.saturating_sub(1)).saturating_add(NAMESPACE_OWNER_OFFSET);
             // Check whole ranges, because an agent kills all processes of its ranges' users at
             // startup.
             let ranges = base / RANGE..=last / RANGE;
             anyhow::ensure!(
-                !ranges.contains(&(OUTER_ID / RANGE)),
-                "user IDs {base} to {last} overlap the {RANGE} IDs up to {OUTER_ID}, which are \
-                 reserved for sandboxes; start the range at {FIRST}"
+                !ranges.contains(&(RESERVED_LAST / RANGE)),
+                "user IDs {base} to {last} overlap the {RANGE} IDs up to {RESERVED_LAST}, which \
+                 are reserved for the agent; start the range at {FIRST}"
             );
             let locks: Option<Vec<File>> =
                 ranges.map(|range| lock(dir, range)).collect::<anyhow::Result<_>>()?;
@@ -137,7 +142,7 @@ fn ranges(uid_map: &str) -> Range<u32> {
     };
     match uid_map.is_empty() || uid_map.lines().any(has_many) {
         true => FIRST / RANGE..FIRST / RANGE + RANGES_MAX,
-        false => FIRST_IN_SMALL_NAMESPACE / RANGE..OUTER_ID / RANGE,
+        false => FIRST_IN_SMALL_NAMESPACE / RANGE..RESERVED_LAST / RANGE,
     }
 }
 
@@ -201,7 +206,7 @@ mod tests {
         assert_eq!(Uids::take(dir.path(), Some(61_000), 8).unwrap().base(), 61_000);
         for base in [64_000, 64_998] {
             let refused = Uids::take(dir.path(), Some(base), 2).unwrap_err();
-            assert!(refused.to_string().contains("reserved for sandboxes"), "{refused}");
+            assert!(refused.to_string().contains("reserved for the agent"), "{refused}");
         }
         drop(first);
         assert_eq!(Uids::take(dir.path(), None, 8).unwrap().base(), 70_000);

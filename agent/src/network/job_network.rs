@@ -1,7 +1,7 @@
 //! The agent's handle to the network of one job.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tokio::sync::Mutex;
 
 use super::addresses::NAME_SERVERS;
 use super::context;
+use super::inspector::Inspector;
 use super::loopback_urls::{self, Route};
 use super::name_files::{DNS_PORT, NameFiles};
 use super::relay::{Forward, Transport};
@@ -21,7 +22,11 @@ use crate::exec::isolation::Namespaces;
 /// The network of one job. The default is the host's network, in which nothing needs forwarding.
 /// Dropping the last clone stops the forwarding and the user-mode stack.
 #[derive(Clone, Debug, Default)]
-pub struct JobNetwork(Option<Arc<OwnNetwork>>);
+pub struct JobNetwork {
+    own: Option<Arc<OwnNetwork>>,
+    /// The inodes that [`Self::remember_listeners`] has recorded.
+    earlier_listeners: Arc<BTreeSet<u64>>,
+}
 
 #[derive(Debug)]
 struct OwnNetwork {
@@ -35,25 +40,59 @@ struct OwnNetwork {
 impl JobNetwork {
     /// Whether the job has a network of its own.
     pub(crate) fn is_own(&self) -> bool {
-        self.0.is_some()
+        self.own.is_some()
     }
 
     /// Returns the ID of a process in the job's own network.
     pub(crate) fn init(&self) -> Option<u32> {
-        self.0.as_ref().map(|own| own.namespaces.init())
+        self.own.as_ref().map(|own| own.namespaces.init())
+    }
+
+    /// Records the sockets that listen on the host's network now, if the job uses that network.
+    /// Call this before the job starts any process or container.
+    pub(crate) async fn remember_listeners(self) -> Self {
+        if self.is_own() {
+            return self;
+        }
+        let list = || {
+            let inspector = Inspector::new(Self::default());
+            let tcp = inspector.listeners(Transport::Tcp, None)?;
+            let udp = inspector.listeners(Transport::Udp, None)?;
+            io::Result::Ok(BTreeSet::from_iter(tcp.iter().chain(&udp).map(|it| it.inode)))
+        };
+        Self { earlier_listeners: Arc::new(off_thread(list).await.unwrap_or_default()), ..self }
+    }
+
+    /// Whether the socket with this inode is known to have listened before the job started.
+    pub(crate) fn predates_job(&self, inode: u64) -> bool {
+        self.earlier_listeners.contains(&inode)
+    }
+
+    /// Whether the agent relays `address` to a name server or to a server on the host. This
+    /// excludes the ports of containers, and is false while a port is being added.
+    pub(crate) fn forwards_to_host(&self, address: SocketAddr, transport: Transport) -> bool {
+        let Some(own) = &self.own else { return false };
+        NAME_SERVERS.iter().any(|server| address == SocketAddr::from((*server, DNS_PORT)))
+            || transport == Transport::Tcp
+                && own.host_ports.try_lock().is_ok_and(|ports| ports.contains_key(&address))
+    }
+
+    /// Returns the job's namespaces if the job has its own network.
+    pub(super) fn namespaces(&self) -> Option<&Namespaces> {
+        self.own.as_ref().map(|own| &own.namespaces)
     }
 
     /// Forwards a TCP port of the job's loopback interface to the same port of the host's, until
     /// the job ends. Forwarding a port again does nothing.
     pub(crate) async fn forward_host_port(&self, port: u16) -> io::Result<()> {
-        let Some(own) = &self.0 else { return Ok(()) };
+        let Some(own) = &self.own else { return Ok(()) };
         own.add(Route::localhost(port)).await
     }
 
     /// Forwards the ports of the URLs that point at the host's loopback interface. A failure is
     /// only logged, because the job may not use the URL.
     pub(crate) async fn forward_urls(&self, urls: impl IntoIterator<Item = impl AsRef<str>>) {
-        let Some(own) = &self.0 else { return };
+        let Some(own) = &self.own else { return };
         for route in loopback_urls::routes(loopback_urls::servers(urls)).await {
             if let Err(error) = own.add(route).await {
                 tracing::warn!(%error, "a server on the host is unreachable for a job");
@@ -69,7 +108,7 @@ impl JobNetwork {
         protocol: Transport,
         to: SocketAddr,
     ) -> io::Result<Forward> {
-        let Some(own) = &self.0 else { return Ok(Forward::default()) };
+        let Some(own) = &self.own else { return Ok(Forward::default()) };
         let start = |any: IpAddr| {
             Forward::start(&own.namespaces, SocketAddr::new(any, port), protocol, vec![to])
         };
@@ -86,12 +125,13 @@ impl JobNetwork {
         stack: Option<RunningStack>,
     ) -> io::Result<Self> {
         let name_servers = relay_dns(&namespaces).await.map_err(context("set up DNS"))?;
-        Ok(Self(Some(Arc::new(OwnNetwork {
+        let own = OwnNetwork {
             namespaces,
             host_ports: Mutex::default(),
             _name_servers: name_servers,
             _stack: stack,
-        }))))
+        };
+        Ok(Self { own: Some(Arc::new(own)), ..Self::default() })
     }
 }
 

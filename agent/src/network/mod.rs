@@ -9,6 +9,7 @@
 
 mod addresses;
 mod firewall;
+mod inspector;
 mod job_network;
 mod job_owners;
 mod loopback_urls;
@@ -32,11 +33,13 @@ use tokio::sync::OnceCell;
 use crate::exec::isolation::Namespaces;
 pub(crate) use addresses::listen_for_jobs;
 use firewall::{Firewall, Jobs};
+pub(crate) use inspector::{Inspector, Listener, Location};
 pub use job_network::JobNetwork;
 use job_owners::JobOwners;
 use name_files::NameFiles;
 pub(crate) use relay::{Forward, Transport};
 use routing::Routing;
+pub(crate) use routing::enable_loopback;
 use user_mode::{RunningStack, Stack};
 use veth::Veth;
 

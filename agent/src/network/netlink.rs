@@ -36,6 +36,11 @@ impl Netlink {
         Self::new(namespaces.socket(domain, Type::RAW, Some(protocol.into())).await?)
     }
 
+    pub(super) fn of_job_blocking(namespaces: &Namespaces, protocol: i32) -> io::Result<Self> {
+        let domain = Domain::from(libc::AF_NETLINK);
+        Self::new(namespaces.socket_blocking(domain, Type::RAW, Some(protocol.into()))?)
+    }
+
     /// Sends one request, and returns the payloads of its replies.
     pub(super) fn request(&self, request: &impl NetlinkRequest) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Messages::default();
@@ -76,15 +81,19 @@ impl Messages {
         let Protocol::Raw { request_type, .. } = request.protocol() else {
             unreachable!("generic netlink families are not compiled in");
         };
+        self.push_raw(request_type, request.flags(), request.payload());
+    }
+
+    pub(super) fn push_raw(&mut self, request_type: u16, flags: u16, payload: &[u8]) {
         let header = Nlmsghdr {
-            len: (Nlmsghdr::len() + request.payload().len()) as u32,
+            len: (Nlmsghdr::len() + payload.len()) as u32,
             r#type: request_type,
-            flags: request.flags() | libc::NLM_F_REQUEST as u16,
+            flags: flags | libc::NLM_F_REQUEST as u16,
             seq: 0,
             pid: 0,
         };
         self.0.extend(header.as_slice());
-        self.0.extend(request.payload());
+        self.0.extend(payload);
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
 }

@@ -41,6 +41,17 @@ pub(super) struct Uplink {
     pub(super) source: Option<IpAddr>,
 }
 
+/// Where the packets for an address go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Destination {
+    /// To this network namespace itself.
+    Local,
+    /// Directly to a bridge that is not the way to the internet.
+    Bridge,
+    /// Anywhere else, or nowhere.
+    Other,
+}
+
 /// The state of an interface.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
@@ -58,6 +69,12 @@ pub(super) struct VethPair<'a> {
     pub(super) group: u32,
     pub(super) mtu: u32,
     pub(super) job_network: BorrowedFd<'a>,
+}
+
+impl From<Netlink> for Routing {
+    fn from(socket: Netlink) -> Self {
+        Self(socket)
+    }
 }
 
 impl Routing {
@@ -79,6 +96,26 @@ impl Routing {
             OpGetlinkDo::decode_reply(&reply).1.get_mtu().ok()
         })?;
         Some(Uplink { mtu, source: route.get_prefsrc().ok() })
+    }
+
+    pub(super) fn destination(&self, address: IpAddr) -> Destination {
+        let Some(reply) = self.route_to(address) else { return Destination::Other };
+        let (header, route) = OpGetrouteDo::decode_reply(&reply);
+        if header.rtm_type == libc::RTN_LOCAL {
+            return Destination::Local;
+        }
+        let is_uplink = |index| {
+            let mut replies = [ANY_IPV4, ANY_IPV6].into_iter().filter_map(|it| self.route_to(it));
+            replies.any(|reply| OpGetrouteDo::decode_reply(&reply).1.get_oif().ok() == Some(index))
+        };
+        match route.get_oif() {
+            Ok(index)
+                if route.get_gateway().is_err() && self.is_bridge(index) && !is_uplink(index) =>
+            {
+                Destination::Bridge
+            }
+            _ => Destination::Other,
+        }
     }
 
     pub(super) fn is_ipv6_only(&self) -> bool {
@@ -142,6 +179,10 @@ impl Routing {
         request.encode().nested_af_spec().nested_inet6().push_addr_gen_mode(IN6_ADDR_GEN_MODE_NONE);
         // This fails if the kernel has no IPv6.
         let _ = self.0.request(&request);
+        self.enable(index)
+    }
+
+    fn enable(&self, index: u32) -> io::Result<()> {
         let up = libc::IFF_UP as u32;
         let link = Ifinfomsg { ifi_flags: up, ifi_change: up, ..header(index) };
         self.0.request(&rt_link::Request::new().op_setlink_do(&link)).map(drop)
@@ -179,6 +220,14 @@ impl Routing {
         self.0.request(&request).map(drop)
     }
 
+    fn is_bridge(&self, index: u32) -> bool {
+        let replies = self.0.request(&rt_link::Request::new().op_getlink_do(&header(index)));
+        replies.iter().flatten().any(|reply| {
+            let info = OpGetlinkDo::decode_reply(reply).1.get_linkinfo();
+            info.is_ok_and(|info| info.get_kind().is_ok_and(|kind| kind == c"bridge"))
+        })
+    }
+
     fn route_to(&self, address: IpAddr) -> Option<Vec<u8>> {
         let (family, bits) =
             if address.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
@@ -187,6 +236,11 @@ impl Routing {
         request.encode().push_dst(address);
         self.0.request(&request).ok()?.pop()
     }
+}
+
+/// Brings up the loopback interface of this process's network namespace.
+pub(crate) fn enable_loopback() -> io::Result<()> {
+    Routing::of_host()?.enable(LOOPBACK)
 }
 
 fn header(index: u32) -> Ifinfomsg {

@@ -30,9 +30,6 @@ pub struct Command {
     /// The process is cancelled after this time. Time spent frozen by an expired lease does not
     /// count.
     pub timeout: Option<Duration>,
-    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's namespaces.
-    /// Used for processes that set up their own sandbox.
-    pub outside: bool,
     /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
     pub inherits: bool,
     /// Whether standard input is `/dev/null`, as in a container, instead of the pipe from
@@ -70,11 +67,12 @@ pub(crate) fn no_input() -> io::Result<PipeReader> {
 /// The search path that execvp uses when `PATH` is unset.
 pub(crate) const PATH_WHEN_UNSET: &str = "/bin:/usr/bin";
 
-/// Looks for `bash` or `sh` in the default search path. GitHub's runner finds the shell even if a
-/// step has broken its `PATH`, for example with `PATH: $PATH:/more`.
-pub(crate) fn fallback_shell_path(program: &str) -> Option<PathBuf> {
-    let folders = PATH_WHEN_UNSET.split(':').filter(|_| ["bash", "sh"].contains(&program));
-    folders.map(|folder| Path::new(folder).join(program)).find(|file| file.is_file())
+/// Lists the paths of `bash` or `sh` in the default search path, and none for other programs.
+/// GitHub's runner finds the shell even if a step has broken its `PATH`, for example with
+/// `PATH: $PATH:/more`.
+pub(crate) fn fallback_shell_paths(program: &str) -> impl Iterator<Item = PathBuf> {
+    let dirs = PATH_WHEN_UNSET.split(':').filter(move |_| ["bash", "sh"].contains(&program));
+    dirs.map(move |dir| Path::new(dir).join(program))
 }
 
 /// Returns the file name for a step's script. `extension` includes the dot, or is empty.

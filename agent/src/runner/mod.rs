@@ -4,7 +4,7 @@
 //! jobs to the real runner through `protocol-tests/tests/bridges/service.mjs`.
 
 mod builtin;
-mod command_files;
+pub(crate) mod command_files;
 mod eviction;
 mod executor;
 mod job;

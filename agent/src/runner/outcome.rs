@@ -11,8 +11,8 @@ use steading_workflow::expression::Status;
 use steading_workflow::job::{JobResult, StepResult};
 
 use super::output::CommandResults;
-use crate::cached::SideEffects;
 use crate::process::Exit;
+use crate::runner::command_files::SideEffects;
 
 /// The result of one step.
 #[derive(Debug)]

@@ -32,7 +32,6 @@ use tonic::{Code, Status};
 
 use crate::actions::fetch::ActionLibrary;
 use crate::actions::runtime_api::RuntimeApi;
-use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::cluster::client::{CoordinatorClient, Retry};
 use crate::cluster::identity::AgentRejected;
@@ -42,13 +41,14 @@ use crate::containers::{Containers, HostEngine};
 use crate::exec::limits::Limits;
 use crate::exec::workspace::Workspace;
 use crate::process::TRACKING_VARIABLE;
+use crate::step_cache::DigestMemo;
 use crate::util::backoff::{DISCONNECTED_WARN_AFTER, WARNING_INTERVAL};
 pub use attempt::failed_workspaces::enter_script_path;
 use attempt::slot_setup::{keep_prepared, prepare_first_slot, warm_up};
 use evacuation::Evacuation;
 use host::capabilities::MissingCapabilities;
-use host::data_dir::DataDir;
 pub use host::data_dir::check_unused;
+use host::data_dir::{DIGEST_MEMO, DataDir};
 use host::disk_monitor::DiskMonitor;
 use host::environment::{PATH_DEFAULT, inherited, install_sudo_stub};
 use host::orphans::ProcessMatcher;
@@ -86,7 +86,7 @@ struct Agent {
     blobs: Blobs,
     actions: Actions,
     peers: Option<Arc<PeerNetwork>>,
-    platform: Arc<Platform>,
+    digest_memo: Arc<DigestMemo>,
     agents: CoordinatorClient,
     held: HeldLeases,
     report_batcher: attempt::report_batcher::ReportBatcher,
@@ -157,15 +157,14 @@ pub async fn run_until(
         None => None,
     };
     let (progress, mut reports) = mpsc::channel(PROGRESS_MAX);
-    let at_start = inherited(&config);
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
         isolator: Isolator::for_agent(&config),
         sudo_stub_dir: install_sudo_stub(&config)
             .context("cannot install the stub that blocks `sudo` in steps")?,
         has_bash: has_bash(),
-        platform: Arc::new(Platform::new(memo_dir(&config.data_dir), at_start.clone())),
-        inherited: at_start,
+        digest_memo: Arc::new(DigestMemo::new(Some(config.data_dir.join(DIGEST_MEMO)))),
+        inherited: inherited(&config),
         actions: open_actions(&config, &cluster)?,
         results: RuntimeApi::new(agents.clone(), config.data_dir.clone()),
         program: ephemeral_runner::HookBinary::default(),

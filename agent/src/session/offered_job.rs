@@ -10,8 +10,8 @@ use steading_proto::v1;
 use steading_workflow::job::{Annotation, ContainerSpec, JobResult, JobSpec};
 use steading_workflow::{StoredSpec, StoredSpecError};
 
-use crate::cached::Scopes;
 use crate::runner::ContainerSetup;
+use crate::step_cache::Scopes;
 
 /// Maximum length of the list of secret names in a notice, in bytes.
 const NAMES_BYTES_MAX: usize = 400;

@@ -1,8 +1,11 @@
 //! The agent's slots. Each slot runs one job at a time, and keeps its supervisor process between
 //! jobs.
 
+use std::fs::File;
 use std::ops::{Deref, DerefMut};
+use std::os::fd::AsFd as _;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -10,7 +13,6 @@ use super::isolation::Isolated;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::process::{Leftovers, SupervisorError};
-use crate::sandbox::mounts::Changes;
 
 /// One slot: a directory and, if jobs have dedicated users, a user. A slot that cannot be cleaned
 /// after a job is retired and replaced by a new slot.
@@ -26,9 +28,9 @@ pub(super) struct Slot {
     pub(super) untouched: bool,
     /// True if the job's processes ran in their own mount namespace.
     pub(super) had_mount_namespace: bool,
-    /// Detects changes to the agent's mount table. It starts watching before the first check for
-    /// mounts under the slot's directories.
-    mounts: Option<Changes>,
+    /// The agent's mount table, which is polled for changes. It is opened before the first check
+    /// for mounts under the slot's directories.
+    mounts: Option<File>,
 }
 
 impl Slot {
@@ -47,10 +49,10 @@ impl Slot {
     /// Whether the mount table may have changed since the last call.
     pub(super) fn may_be_mounted_over(&mut self) -> bool {
         let Some(mounts) = &self.mounts else {
-            self.mounts = Changes::hear().ok();
+            self.mounts = File::open("/proc/self/mounts").ok();
             return true;
         };
-        mounts.were_any()
+        poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO) != Ok(0)
     }
 
     /// Returns the supervisor, calling `start` if there is none.

@@ -75,20 +75,28 @@ impl Namespaces {
         kind: Type,
         protocol: Option<Protocol>,
     ) -> io::Result<Socket> {
-        let control = self.0.control.clone();
+        let this = self.clone();
+        let create = move || this.socket_blocking(domain, kind, protocol);
+        blocking(create).await.map_err(io::Error::other)?
+    }
+
+    /// Like [`Self::socket`], but blocks until the job's init process has replied.
+    pub(crate) fn socket_blocking(
+        &self,
+        domain: Domain,
+        kind: Type,
+        protocol: Option<Protocol>,
+    ) -> io::Result<Socket> {
         let request = Request::Socket {
             domain: domain.into(),
             kind: kind.into(),
             protocol: protocol.map(Into::into),
         };
-        let ask = move || {
-            let channel = Channel::connect(&control)?;
-            channel.set_timeout(super::REPLY_TIMEOUT)?;
-            channel.send(&request, &[])?;
-            let (reply, mut fds) = channel.receive::<Reply>()?;
-            reply.into_result()?;
-            fds.pop().map(Socket::from).ok_or_else(|| io::ErrorKind::InvalidData.into())
-        };
-        blocking(ask).await.map_err(io::Error::other)?
+        let channel = Channel::connect(&self.0.control)?;
+        channel.set_timeout(super::REPLY_TIMEOUT)?;
+        channel.send(&request, &[])?;
+        let (reply, mut fds) = channel.receive::<Reply>()?;
+        reply.into_result()?;
+        fds.pop().map(Socket::from).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 }

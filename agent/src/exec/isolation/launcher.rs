@@ -4,7 +4,7 @@
 //! root, the launcher also creates the job's user namespace. Init needs that namespace to map the
 //! owners of files while it is still privileged, and joins it afterwards.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -17,14 +17,13 @@ use nix::unistd::{getegid, geteuid, seteuid};
 use rustix::thread::{
     CapabilitySets, capabilities, configure_capability_in_ambient_set, set_capabilities,
 };
-use steading_base::format_error_chain;
 
 use super::channel::{Channel, Reply, Setup};
 use super::root::{PROGRAM_COPY, mounts};
 use super::spec::{Network, Root, Spec};
 use super::{INIT_FLAG, SUB_COMMAND, cannot};
 use crate::exec::spawn::THIS_PROGRAM;
-use crate::sandbox;
+use crate::exec::uids::NAMESPACE_OWNER_OFFSET;
 
 pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
     let (Setup { spec, .. }, _) = supervisor.receive()?;
@@ -57,7 +56,7 @@ pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
         // them.
         let owned = CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC | network;
         if let Some((user, _)) = spec.view.user {
-            act_as(user + sandbox::OUTER_ABOVE_JOB).map_err(cannot("switch users"))?;
+            act_as(user + NAMESPACE_OWNER_OFFSET).map_err(cannot("switch users"))?;
         }
         unshare(CloneFlags::CLONE_NEWUSER | owned).map_err(refused)?;
     }
@@ -82,11 +81,21 @@ fn create_namespaces(spec: &Spec, flags: CloneFlags) -> io::Result<()> {
         Err(errno) if spec.view.user.is_some() => return Err(refused(errno)),
         Err(_) => {
             unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(refused)?;
-            sandbox::map_user(uid, uid, gid, gid).map_err(to_io_error)?;
+            map_own_user(uid, gid)?;
             keep_capabilities().map_err(cannot("pass capabilities to the job's init process"))?;
         }
     }
-    sandbox::mounts::private().map_err(to_io_error)
+    mounts::stop_propagation()
+}
+
+/// Maps one user and one group to themselves in the user namespace that this process has just
+/// created.
+fn map_own_user(uid: u32, gid: u32) -> io::Result<()> {
+    let write =
+        |path: &str, text: &str| fs::write(path, text).map_err(cannot(format!("write `{path}`")));
+    write("/proc/self/setgroups", "deny")?;
+    write("/proc/self/uid_map", &format!("{uid} {uid} 1"))?;
+    write("/proc/self/gid_map", &format!("{gid} {gid} 1"))
 }
 
 /// Changes the effective user and keeps the capabilities. The kernel charges a job's inotify
@@ -127,8 +136,4 @@ fn protect_program(spec: &Spec, program: &OwnedFd) -> io::Result<PathBuf> {
     mounts::attach(program, &path)?;
     mounts::make_read_only(&path)?;
     Ok(path)
-}
-
-fn to_io_error(error: sandbox::SandboxError) -> io::Error {
-    io::Error::other(format_error_chain(&error))
 }

@@ -327,10 +327,10 @@ impl EventLoop {
         command: &Command,
         streams: [OwnedFd; 3],
     ) -> io::Result<io::Result<(Pid, Option<RemoteChild>)>> {
-        if let Some(init) = self.init.as_ref().filter(|_| !command.outside) {
+        if let Some(init) = &self.init {
             return Ok(init.spawn(command, &streams)?.map(|(pid, remote)| (pid, Some(remote))));
         }
-        // The limit does not apply to sandboxes, whose processes run as a different user.
+        // The limit counts all processes of a user, so it applies only to a job with its own user.
         let processes = self.processes.filter(|_| command.user.is_some());
         let start = || with_processes(processes, || spawn(command, streams));
         Ok(OomScore::raised(self.oom_score.as_ref(), start).map(|pid| (pid, None)))

@@ -258,8 +258,7 @@ impl Supervisor {
         self.id
     }
 
-    /// Whether a process of the job had access to the job's directories. Sandboxed processes do not
-    /// count.
+    /// Whether a process of the job had access to the job's directories.
     pub fn has_accessed_workspace(&self) -> bool {
         self.accessed_workspace
     }
@@ -290,7 +289,6 @@ impl Supervisor {
             return Ok(Exit { cancelled: true, ..Exit::default() });
         }
         let program = command.argv.first().cloned().unwrap_or_default();
-        let sees = !command.outside;
         let timeout = command.timeout.filter(|_| self.id.is_none());
         let mut silent_at = timeout.map(|timeout| Instant::now() + timeout + SILENCE_MAX);
         let mut frozen = self.lease.frozen();
@@ -301,7 +299,7 @@ impl Supervisor {
             let reason = "its arguments and environment are too large".to_owned();
             return Err(SupervisorError::NotStarted { program, reason });
         }
-        self.accessed_workspace |= sees;
+        self.accessed_workspace = true;
         self.ran = true;
         let kills = KillDetector::new(self.group.as_ref(), self.guarded.as_ref());
         self.watch_memory();

@@ -134,8 +134,7 @@ impl RunningCommand {
         match &self.stop {
             None if self.wait_until_ms.is_some() => self.wait_until_ms = Some(now),
             None if !hurry => {
-                // Signal the whole process group. That also reaches a command inside a sandbox,
-                // which is in the group but is not the supervisor's direct child.
+                // Signal the whole process group, as a terminal does.
                 let _ = killpg(self.pid, Signal::SIGINT);
                 let at_ms = now + INTERRUPT_GRACE_MS;
                 self.stop = Some(Stop { next: Signal::SIGTERM, at_ms });

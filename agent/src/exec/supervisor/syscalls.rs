@@ -85,7 +85,7 @@ pub(super) fn with_processes<T>(
     setrlimit(Resource::RLIMIT_NPROC, soft.min(max), hard.min(max))?;
     let started = start();
     // Restore the limit. This code runs only as root, which can normally raise limits. If that
-    // fails, the lower limit also applies to later sandboxed steps.
+    // fails, the lower limit also applies to later commands.
     let _ = setrlimit(Resource::RLIMIT_NPROC, soft, hard);
     started
 }

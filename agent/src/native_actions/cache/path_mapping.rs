@@ -11,10 +11,10 @@
 use std::env;
 use std::path::{Component, Path, PathBuf};
 
-use crate::cached::platform::normal;
 use crate::exec::workspace::{
     CONSTANT_FILES, CONSTANT_HOME, CONSTANT_ROOT, CONSTANT_TEMP, CONSTANT_TOOLS, CONSTANT_WORK,
 };
+use crate::util::paths::normalize;
 
 /// The labels under which an archive records the saving job's workspace, the workspace's parent,
 /// and its temporary, home and tool directories. They are the standard paths of release 0.2.0.
@@ -130,7 +130,7 @@ impl PathMapping {
         if saved.is_empty() && self.mappings.is_empty() {
             return Vec::new();
         }
-        let folder = normal(folder);
+        let folder = normalize(folder);
         let mut pairs = Vec::new();
         for (label, standard) in LABELS.map(Path::new).into_iter().zip(&self.standard) {
             let path_in = |all: &[(PathBuf, PathBuf)]| {
@@ -162,7 +162,7 @@ impl PathMapping {
             // Drop any trailing slash, which would cause a symlink to be followed.
             return resolve_home(self.workspace.join(inside).components().collect());
         }
-        let there = normal(&self.standard[0].join(inside));
+        let there = normalize(&self.standard[0].join(inside));
         // The list has nested directories before their parents, so the first match is the most
         // specific.
         let found = self.mappings.iter().find_map(|(own, known)| {
@@ -236,7 +236,7 @@ mod tests {
             let inside = standard().tar_name(Path::new(file));
             assert_eq!(real().extraction_path(&inside), Path::new(own), "{file}");
             assert_eq!(real().to_standard(own), file);
-            assert_eq!(normal(&standard().extraction_path(&inside)), Path::new(file));
+            assert_eq!(normalize(&standard().extraction_path(&inside)), Path::new(file));
         }
     }
 
@@ -249,7 +249,7 @@ mod tests {
             ("../../../var/tmp/x", "/var/tmp/x", "/var/tmp/x"),
             ("../../../work/x", "/work/x", "/work/x"),
         ] {
-            assert_eq!(normal(&standard().extraction_path(Path::new(entry))), Path::new(file));
+            assert_eq!(normalize(&standard().extraction_path(Path::new(entry))), Path::new(file));
             assert_eq!(real().extraction_path(Path::new(entry)), Path::new(own));
         }
     }

@@ -75,7 +75,6 @@ impl StepContext<'_, '_, '_> {
         };
         let exit = self.host.executor_mut().run(command, &mut tail, cancel).await;
         let [out, stderr] = tail.captured;
-        self.host.cache.platform.distrust();
         let end = match exit {
             Ok(exit) if exit.succeeded() => return Ok(String::from_utf8_lossy(&out).into_owned()),
             Ok(exit) if exit.timed_out => {

@@ -13,11 +13,11 @@ use steading_workflow::job::Annotation;
 
 use super::split::files;
 use super::{Done, With, input};
-use crate::cached::platform::normal;
 use crate::exec::workspace::Workspace;
 use crate::runner::outcome::StepEnd;
 use crate::runner::output::mask_annotation;
 use crate::runner::step_context::StepContext;
+use crate::util::paths::normalize;
 
 /// Maximum total size of the SARIF files, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
@@ -36,7 +36,7 @@ pub(super) async fn upload(work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let StepContext { state, output, .. } = work;
     let name = input(with, "sarif_file").unwrap_or("../results").to_owned();
     let (workspace, path) =
-        (state.workspace.clone(), normal(&state.workspace.step_paths().workspace.join(&name)));
+        (state.workspace.clone(), normalize(&state.workspace.step_paths().workspace.join(&name)));
     let read = state
         .blocking(move || read(&workspace, &path))
         .await
@@ -157,7 +157,7 @@ fn annotation(
             // container.
             let base =
                 if base.is_relative() || base.starts_with(root) { &base } else { Path::new("") };
-            normal(&base.join(&*percent_decode_str(uri).decode_utf8_lossy()))
+            normalize(&base.join(&*percent_decode_str(uri).decode_utf8_lossy()))
         });
         path.to_string_lossy().into_owned()
     });

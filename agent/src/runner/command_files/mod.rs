@@ -8,7 +8,6 @@ use std::io;
 
 use steading_model::limits::SUMMARY_BYTES_MAX;
 
-use crate::cached::SideEffects;
 use crate::exec::workspace::Workspace;
 use parse::{parse_entries, prepend_path};
 
@@ -21,6 +20,16 @@ pub(super) const COMMAND_FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_STATE", "state", "save_state"),
     ("GITHUB_STEP_SUMMARY", "step_summary", "step_summary"),
 ];
+
+/// The unparsed contents of a step's command files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SideEffects {
+    pub output: Vec<u8>,
+    pub env: Vec<u8>,
+    pub path: Vec<u8>,
+    pub state: Vec<u8>,
+    pub summary: Vec<u8>,
+}
 
 /// Creates the empty command files for a step.
 pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {

@@ -28,11 +28,11 @@ use tokio_util::task::TaskTracker;
 
 use super::pre_post_steps::Stages;
 use super::step_control::{CompletedStep, StepPosition, display_name};
-use crate::cached::History;
 use crate::runner::command_files::Effects;
 use crate::runner::outcome::StepEnd;
 use crate::runner::state::JobState;
 use crate::runner::{ContainerSetup, Host, Job, JobEnd, MachineExecutor};
+use crate::step_cache::History;
 
 /// Runs the job's top-level steps. All background steps have ended when this returns.
 pub(crate) async fn run_steps<'a>(job: &mut Job<'a>, host: &mut Host<'a>) {

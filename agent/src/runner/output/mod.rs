@@ -1,8 +1,6 @@
 //! Processes a step's output: executes workflow commands, masks secrets and logs the remaining
 //! text. The stored output of a cached step is replayed through the same code.
 
-use std::path::PathBuf;
-
 use steading_model::limits::truncate_utf8;
 use steading_workflow::job::{Annotation, add_annotation};
 
@@ -10,7 +8,7 @@ use crate::logs::JobLogs;
 use crate::mask::Secrets;
 use crate::process::{OutputSink, Stream};
 use merged_log::MergedLog;
-use problem_matchers::{Matcher, ProblemScanner};
+use problem_matchers::ProblemScanner;
 use workflow_commands::{Command, CommandReader, LineSplitter, Piece, is_command_name};
 
 /// Maximum number of annotations per step. GitHub shows fewer than this.
@@ -40,17 +38,6 @@ pub(super) struct CommandResults {
     pub(super) path: Vec<String>,
     /// Command errors. They fail the step even if its process succeeds.
     pub(super) errors: Vec<String>,
-}
-
-/// A snapshot of command processing state, used to discard the effects of an abandoned execution of
-/// the step.
-#[derive(Debug)]
-pub(super) struct OutputCheckpoint {
-    command_results: CommandResults,
-    output_bytes: usize,
-    commands: CommandReader,
-    echo: bool,
-    matchers: Vec<Matcher>,
 }
 
 /// The output sink of one step.
@@ -97,12 +84,6 @@ impl StepOutput {
         }
     }
 
-    /// Sets or clears a directory that temporarily stands in for the workspace when file paths are
-    /// resolved.
-    pub(super) fn set_workspace_override(&mut self, folder: Option<PathBuf>) {
-        self.problems.set_workspace_override(folder);
-    }
-
     /// Enables problem matching with the given scanner.
     #[must_use]
     pub(super) fn with_problem_scanner(self, problems: ProblemScanner) -> Self {
@@ -133,35 +114,6 @@ impl StepOutput {
         self.line(&format!("##[{level}]{text}"));
         let (level, message) = (level.to_owned(), text.to_owned());
         self.annotate(Annotation { level, message, step: self.step, ..Annotation::default() });
-    }
-
-    /// Captures the current command processing state, for [`Self::restore`].
-    pub(super) fn checkpoint(&self) -> OutputCheckpoint {
-        let Self { command_results, output_bytes, commands, echo, .. } = self;
-        let (command_results, commands) = (command_results.clone(), commands.clone());
-        let matchers = self.problems.checkpoint();
-        OutputCheckpoint {
-            command_results,
-            output_bytes: *output_bytes,
-            commands,
-            echo: *echo,
-            matchers,
-        }
-    }
-
-    /// Discards the effects of commands since the checkpoint. Masks added in the meantime stay in
-    /// effect.
-    pub(super) fn restore(&mut self, checkpoint: OutputCheckpoint) {
-        self.end_lines();
-        let matchers;
-        OutputCheckpoint {
-            command_results: self.command_results,
-            output_bytes: self.output_bytes,
-            commands: self.commands,
-            echo: self.echo,
-            matchers,
-        } = checkpoint;
-        self.problems.restore(matchers);
     }
 
     /// Processes the incomplete last line of each stream.

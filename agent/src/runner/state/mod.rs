@@ -13,9 +13,9 @@ use steading_workflow::job::{Annotation, EnvLayer, JobSpec, Text};
 use tokio_util::task::TaskTracker;
 
 use super::command_files::{COMMAND_FILES, Effects};
-use crate::cached::History;
 use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::mask::Secrets;
+use crate::step_cache::History;
 use hash_files::{hash_files, unreadable};
 use scope::Scope;
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use steading_cas::client::actions::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
+use steading_workflow::CacheMode;
 use steading_workflow::job::credentials::{TOKEN, is_implicit};
-use steading_workflow::{CacheMode, cache_refs};
 
 use crate::cache_proxy::JobCacheProxy;
-use crate::cached::{Behind, Last, name_of_job};
 use crate::logs::JobLogs;
 use crate::session::leases::HeldLease;
 use crate::session::offered_job::Job;
+use crate::step_cache::Uploads;
 
 /// Secrets that hold the per-job token when GitHub, Gitea or Forgejo dispatched the job. These
 /// tokens expire with the job.
@@ -21,7 +21,9 @@ const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"]
 /// The background cache services of one job. Dropping this value stops them.
 pub(crate) struct CacheServices {
     /// Uploads step results in the background. `None` if the coordinator runs in this process.
-    pub(crate) write_behind: Option<Arc<Behind>>,
+    pub(crate) write_behind: Option<Arc<Uploads>>,
+    /// The prefix of the REAPI instance names that the job may use. `None` if `cache_proxy` is.
+    pub(crate) tool_scope: Option<String>,
     /// The cache proxy. `None` for a run from release 0.1.0, which had no projects.
     pub(crate) cache_proxy: Option<Arc<JobCacheProxy>>,
 }
@@ -35,11 +37,6 @@ impl CacheServices {
             true => format!("{}/job-{}", job.space, held.lease.job_id),
             false => format!("{}/trusted", job.space),
         });
-        let last = |scope: &String| {
-            let (name, refs) = (name_of_job(&job.spec), &job.spec.contexts["github"]);
-            Last::new(scope, &name, &cache_refs(refs), (job.blobs.clone(), actions.clone()))
-        };
-        let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
         // Make the cache read-only by default for a job with lasting credentials. Build tools store
         // their logs in the cache unmasked, and runs from forks can read them.
         let expires = |name: &str| job.spec.kind().is_bridged() && FORGE_TOKENS.contains(&name);
@@ -54,28 +51,29 @@ impl CacheServices {
         } else {
             CacheMode::Write
         });
-        let door = |scope| {
+        let proxy = |scope| {
             Arc::new(JobCacheProxy::new(job.blobs.clone(), actions.clone(), scope, mode, token))
         };
-        Self { write_behind: behind, cache_proxy: scope.map(door) }
+        Self {
+            write_behind: is_remote.then(Arc::default),
+            tool_scope: scope.clone(),
+            cache_proxy: scope.map(proxy),
+        }
     }
 
     /// Waits for the pending uploads, unless the job is stopped or cancelled.
     pub(crate) async fn finish(self, held: &HeldLease, logs: &JobLogs) {
         let results = async {
-            let Some(behind) = &self.write_behind else { return Vec::new() };
-            behind.finish().await.into_iter().map(|note| format!("[steading] {note}")).collect()
+            let Some(uploads) = &self.write_behind else { return Vec::new() };
+            uploads.finish().await.into_iter().map(|note| format!("[steading] {note}")).collect()
         };
         let entries = async { self.cache_proxy.as_ref()?.finish().await };
         let (results, entries) = tokio::select! {
             biased;
             lines = async { tokio::join!(results, entries) } => lines,
             () = held.signals.stop.cancelled() => return,
-            () = held.signals.cancel.cancelled() => (Vec::new(), None),
+            () = held.signals.cancel.cancelled() => return,
         };
-        if let Some(behind) = &self.write_behind {
-            held.signals.stop.run_until_cancelled(behind.leave_word()).await;
-        }
         for line in results.into_iter().chain(entries) {
             logs.append(JOB_LOG_STREAM, format!("{line}\n").as_bytes());
         }

@@ -10,7 +10,6 @@ use std::time::SystemTime;
 use steading_base::blocking;
 use steading_cas::remove_tree;
 
-use crate::cached::replace_path;
 use crate::exec::workspace::{CONSTANT_REAL_HOME, JOB_DIR, StepPaths, Workspace};
 use crate::session::Agent;
 use crate::session::slots::SlotGuard;
@@ -75,9 +74,7 @@ fn move_away(
             (Path::new(CONSTANT_REAL_HOME), &home),
             (&seen.tools, &tools),
         ] {
-            if let Some(moved) = replace_path(value.as_bytes(), &from.to_string_lossy(), to) {
-                *value = String::from_utf8_lossy(&moved).into_owned();
-            }
+            *value = replace_path(value, &from.to_string_lossy(), to);
         }
     }
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
@@ -95,4 +92,31 @@ fn move_away(
     );
     fs::write(enter_script_path, script)?;
     fs::set_permissions(enter_script_path, Permissions::from_mode(0o700))
+}
+
+/// Replaces the path `from` in `text`, except where it is only part of another path's name.
+fn replace_path(text: &str, from: &str, to: &str) -> String {
+    let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    let (mut replaced, mut copied) = (String::new(), 0);
+    for (start, _) in text.match_indices(from) {
+        let end = start + from.len();
+        if !text[..start].ends_with(|it| is_name(it) || it == '/')
+            && !text[end..].starts_with(is_name)
+        {
+            replaced.extend([&text[copied..start], to]);
+            copied = end;
+        }
+    }
+    replaced + &text[copied..]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_paths_and_their_children_are_replaced() {
+        let text = "/a/w:/a/w/bin:/a/work:/x/a/w:-I /a/w";
+        assert_eq!(replace_path(text, "/a/w", "/k"), "/k:/k/bin:/a/work:/x/a/w:-I /k");
+    }
 }

@@ -34,13 +34,13 @@ use super::offered_job::{Job, load};
 use super::slots::SlotGuard;
 use super::source_fetch::SourceFetch;
 use crate::cache_proxy::isolate_sccache_server;
-use crate::cached::Claims;
 use crate::containers::{COMPOSE_PROJECT_VARIABLE, JobContainers};
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::{JobLogs, ship};
 use crate::network::JobNetwork;
 use crate::runner::{CacheHost, Host, JobEnd, MachineExecutor, run};
+use crate::step_cache::Claims;
 use crate::telemetry::{RunningJobGuard, record_step_counts};
 use cache_services::CacheServices;
 use container_lifecycle::{append_service_logs, blame_engine, containers, start_containers};
@@ -393,12 +393,14 @@ async fn run_steps(
         cache: CacheHost {
             actions: &actions,
             claims: Some(Claims { agents: agent.agents.clone(), lease: held.lease, waits }),
-            platform: &agent.platform,
+            memo: &agent.digest_memo,
             program: &agent.config.program,
             scratch: agent.data_dir.slot(index).join("x"),
             agent: &agent.config.name,
             scopes: job.scopes.clone(),
-            isolation_warned: false,
+            tool_scope: stored.tool_scope.clone(),
+            source: job.spec.source.clone(),
+            verify_rate: agent.config.verify_cache_rate,
             write_behind: stored.write_behind.clone(),
             cache_proxy: stored.cache_proxy.clone(),
         },
@@ -407,21 +409,14 @@ async fn run_steps(
         guard: &guard,
     };
     let progress = |step: v1::StepProgress| agent.report_step(held, step);
-    // Locate Node.js and hash the platform's tools in the background, so that both are ready when a
-    // step needs them.
+    // Locate Node.js in the background, so that it is ready when a step needs it.
     let look_for_node = async {
         if job.spec.steps.iter().any(|step| step.required_label() == Some(ACTIONS_LABEL)) {
             let _ = agent.library.node(&path, user.is_some()).await;
         }
     };
-    let look_at_tools = async {
-        let first_cached = job.spec.steps.iter().position(|step| step.cache.is_some());
-        if first_cached > Some(0) && job.spec.container.is_none() {
-            agent.platform.read_ahead().await;
-        }
-    };
     let look_ahead = async {
-        tokio::join!(look_for_node, look_at_tools, agent.report_waits(held, has_waited));
+        tokio::join!(look_for_node, agent.report_waits(held, has_waited));
         std::future::pending::<Infallible>().await
     };
     let mut end = tokio::select! {

@@ -60,11 +60,10 @@ pub(super) async fn set_up(
     if job.container.is_some() {
         return Ok((workspace, network));
     }
-    let caches = Vec::from_iter(job.steps.iter().filter_map(|step| step.cache.as_ref()));
-    if !caches.is_empty() {
-        let uses_network = caches.iter().any(|cache| cache.network_max_age_s.is_some());
-        agent.platform.begin_job(workspace.dir(), uses_network && !network.is_own());
-    }
+    let network = match job.steps.iter().any(|step| step.cache.is_some()) {
+        true => network.remember_listeners().await,
+        false => network,
+    };
     let Some(namespaces) = place.isolated.as_ref().map(|it| it.namespaces.clone()) else {
         return Ok((workspace, network));
     };
@@ -144,7 +143,7 @@ fn features_for(agent: &Agent, job: &JobSpec, workspace: &Workspace) -> Option<F
             _ => wanted,
         });
     }
-    // Caches identify files by path, so these jobs get the same paths everywhere.
+    // Caches identify files by path, so slots and agents share results only at constant paths.
     let needs_paths = workspace.has_home() || job.steps.iter().any(|step| step.cache.is_some());
     let is_possible = job.container.is_none() && !agent.config.isolation.needs_host_sudo;
     (needs_paths && is_possible).then(Features::default)

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,15 +16,14 @@ use steading_base::{Backoff, blocking, format_error_chain};
 use steading_proto::v1::{self, Capability};
 use tokio_util::sync::CancellationToken;
 
-use crate::cached::isolation;
 use crate::config::ContainersSetting;
 use crate::exec::limits::Confinement;
 use crate::exec::supervisor::Supervisor;
 use crate::process::Command;
-use crate::sandbox::Support;
 use crate::session::Agent;
 
 /// The capabilities that can appear while the agent runs. Cgroups are set up only at startup.
+/// [`Capability::Sandbox`] is the ability to observe the system calls of cached steps.
 const RECOVERABLE: [Capability; 3] =
     [Capability::SlotUsers, Capability::Sandbox, Capability::Containers];
 
@@ -169,7 +167,9 @@ impl Agent {
         let check = async {
             match capability {
                 Capability::Containers => Box::pin(self.probe_containers()).await,
-                Capability::Sandbox => self.probe_sandbox().await,
+                Capability::Sandbox => blocking(steading_observe::support)
+                    .await
+                    .unwrap_or_else(|panicked| Err(panicked.to_string())),
                 Capability::SlotUsers => self.probe_slot_user().await,
                 Capability::ResourceLimits => self.limits.check_enforced(),
                 Capability::JobNetwork
@@ -200,16 +200,6 @@ impl Agent {
             || !self.config.images.is_empty();
         let why = self.missing.reason(Capability::Containers).filter(|_| needs_containers)?;
         Some(format!("cannot run containers: {why}"))
-    }
-
-    async fn probe_sandbox(&self) -> Result<(), String> {
-        let (program, scratch) = (self.config.program.clone(), self.config.data_dir.join("work"));
-        let platform = Arc::clone(&self.platform);
-        match blocking(move || isolation::support(&program, &platform, &scratch)).await {
-            Ok(Support::Enforced) => Ok(()),
-            Ok(Support::Missing(why)) => Err(why),
-            Err(panicked) => Err(panicked.to_string()),
-        }
     }
 
     /// Runs a shell as the user of the first slot, if slots have their own users.

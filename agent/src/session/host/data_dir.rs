@@ -25,6 +25,9 @@ const ENGINES: &str = "engines";
 /// The directory for the masks of disposable roots, relative to the data directory.
 pub(crate) const MASKS: &str = "work/masks";
 
+/// The file in which the step cache remembers the digests of files, relative to the data directory.
+pub(crate) const DIGEST_MEMO: &str = "file-digests";
+
 /// The agent's data directory, locked by this process.
 #[derive(Debug)]
 pub(crate) struct DataDir {

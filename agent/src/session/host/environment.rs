@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 
-use crate::cached::NETWORK_ENV;
 use crate::config::{Config, ContainersSetting, RunAs};
 use crate::containers::proxies;
 
@@ -52,6 +51,28 @@ const TOOLS: [(&str, &str); 13] = [
     ("RUSTUP_HOME", ".rustup"),
     ("SDKMAN_DIR", ".sdkman"),
     ("VOLTA_HOME", ".volta"),
+];
+
+/// Variables that configure proxies and certificate authorities.
+const NETWORK_ENV: [&str; 18] = [
+    "http_proxy",
+    "https_proxy",
+    "ftp_proxy",
+    "all_proxy",
+    "no_proxy",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "ALL_PROXY",
+    "NO_PROXY",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "CURL_CA_BUNDLE",
+    "REQUESTS_CA_BUNDLE",
+    "PIP_CERT",
+    "NODE_EXTRA_CA_CERTS",
+    "GIT_SSL_CAINFO",
+    "CARGO_HTTP_CAINFO",
+    "CARGO_HTTP_PROXY",
 ];
 
 /// The stub that replaces `sudo` on a developer's machine.

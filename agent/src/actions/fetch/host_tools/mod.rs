@@ -273,8 +273,8 @@ fn is_same_for_job(workspace: &Workspace, path: &Path) -> bool {
     for_job.zip(fs::metadata(path).ok()).is_some_and(|(job, host)| version(job) == version(host))
 }
 
-/// Adds a tool as individual symlinks. A cacheable step's sandbox can then use the host's binaries
-/// without copying them.
+/// Adds a tool as individual symlinks, so that the job uses the host's binaries without copying
+/// them.
 fn put_directory(place: &Path, at: &Path) -> io::Result<()> {
     link_each(&place.join("bin"), &at.join("bin"), |_| true)?;
     link_each(place, at, |name| name != "bin")

@@ -15,14 +15,13 @@ use nix::sys::prctl::{set_child_subreaper, set_dumpable};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, dup2_stdout, geteuid, setgroups, setresgid, setresuid};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
-use steading_base::format_error_chain;
 
 use super::channel::{Channel, Reply, Setup};
 use super::spec::{Ids, Network, Root, Spec};
 use super::{CONTROL_SOCKET, cannot, root, sudo};
 use crate::exec::spawn::OomScore;
-use crate::exec::uids::{FIRST_IN_SMALL_NAMESPACE, SUBORDINATES};
-use crate::sandbox::{self, OUTER_ID};
+use crate::exec::uids::{FIRST_IN_SMALL_NAMESPACE, RESERVED_LAST, SUBORDINATES};
+use crate::network::enable_loopback;
 
 pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
     let (Setup { spec, program, processes, raises_oom_score }, _) = supervisor.receive()?;
@@ -95,9 +94,9 @@ fn id_map(ids: Ids, user: u32) -> io::Result<String> {
                 |it: Range<u32>| format!("{} {} {}\n", it.start, first + it.start - 1, it.len());
             format!("0 {} 1\n{user} {user} 1\n{}", ids.root(), String::from_iter(others.map(line)))
         }
-        // Leave out the users of other jobs and of sandboxes, and the owner of the job's directory.
+        // Leave out the users of other jobs, and the owner of the job's directory.
         Ids::Pod => {
-            let (low, high) = (FIRST_IN_SMALL_NAMESPACE, OUTER_ID + 1);
+            let (low, high) = (FIRST_IN_SMALL_NAMESPACE, RESERVED_LAST + 1);
             format!("0 0 {low}\n{user} {user} 1\n{high} {high} {}\n", SUBORDINATES - high)
         }
         Ids::Host => {
@@ -112,7 +111,7 @@ fn id_map(ids: Ids, user: u32) -> io::Result<String> {
 
 /// Lets every user of the job use the loopback interface, low ports and `ping`.
 fn configure_network() -> io::Result<()> {
-    sandbox::loopback::up().map_err(|error| io::Error::other(format_error_chain(&error)))?;
+    enable_loopback().map_err(cannot("enable the loopback interface"))?;
     let groups = fs::read_to_string("/proc/self/gid_map")?;
     let range = Vec::from_iter(groups.split_whitespace().take(3).flat_map(str::parse::<u32>));
     // Ignore errors, because `/proc/sys` is read-only in some containers.

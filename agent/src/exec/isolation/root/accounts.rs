@@ -8,7 +8,9 @@ use nix::unistd::{User, getegid, geteuid};
 use steading_base::if_exists;
 
 use crate::exec::isolation::spec::{Root, Spec};
-use crate::sandbox::USER;
+
+/// The name of the steps' user, unless steps run as the agent's user.
+const USER: &str = "runner";
 
 const USERS: &str = "/etc/passwd";
 const GROUPS: &str = "/etc/group";

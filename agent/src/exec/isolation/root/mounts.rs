@@ -5,6 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::path::Path;
 
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::unistd::{chdir, pivot_root};
 use rustix::fs::{CWD, Mode, OFlags, StatVfsMountFlags, open, statvfs};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags,
@@ -87,6 +89,25 @@ pub(crate) fn make_read_only(target: &Path) -> io::Result<()> {
         mount_remount(target, flags, "")
     };
     remount().map_err(cannot(format_args!("make `{}` read-only", target.display())))
+}
+
+/// Keeps the mounts that this mount namespace adds from appearing on the host.
+pub(crate) fn stop_propagation() -> io::Result<()> {
+    let none = None::<&str>;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)
+        .map_err(cannot("stop mount propagation to the host"))
+}
+
+/// Makes `root` the root of this mount namespace, and detaches the previous root.
+pub(super) fn pivot(root: &Path) -> io::Result<()> {
+    let pivot = || {
+        chdir(root)?;
+        // This stacks the previous root on top of the new one.
+        pivot_root(".", ".")?;
+        umount2(".", MntFlags::MNT_DETACH)?;
+        chdir("/")
+    };
+    pivot().map_err(cannot(format_args!("change the root directory to `{}`", root.display())))
 }
 
 fn clone_with(path: &Path, flags: OpenTreeFlags) -> io::Result<OwnedFd> {

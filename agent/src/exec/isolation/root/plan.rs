@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{FileType, fstat};
-use steading_base::{format_error_chain, if_exists};
+use steading_base::if_exists;
 
 use super::mounts;
 use crate::exec::isolation::cannot;
@@ -80,8 +80,7 @@ impl Plan {
         let mount_point = self.dir.join("new-root");
         fs::create_dir(&mount_point)?;
         mounts::attach(root, &mount_point)?;
-        crate::sandbox::mounts::pivot(&mount_point)
-            .map_err(|error| io::Error::other(format_error_chain(&error)))?;
+        mounts::pivot(&mount_point)?;
         // Parents come first. The sort is stable, so entries at the same path keep their order.
         self.entries.sort_by_key(|(target, _)| target.components().count());
         for (target, entry) in &self.entries {

@@ -20,13 +20,13 @@ use tonic::Code;
 
 use super::{Done, With, flag, input};
 use crate::actions::runtime_api::{artifact_of, id_of, single_file_tree};
-use crate::cached::platform::normal;
 use crate::exec::workspace::leaves_workspace;
 use crate::runner::Host;
 use crate::runner::outcome::StepEnd;
 use crate::runner::output::StepOutput;
 use crate::runner::state::JobState;
 use crate::runner::step_context::StepContext;
+use crate::util::paths::normalize;
 use file_selection::{FileSelection, SelectionError};
 use forge_client::{FORGE_ID_PREFIX, ForgeArtifacts};
 pub(super) use merge::merge;
@@ -479,7 +479,7 @@ fn home_of(state: &JobState<'_>, host: &Host<'_>) -> Option<PathBuf> {
 /// Resolves `path` lexically against the workspace. As in GitHub's actions, a leading `~` means the
 /// home directory.
 fn absolute(path: &str, workspace: &Path, home: Option<&Path>) -> PathBuf {
-    normal(&match (path.strip_prefix('~'), home) {
+    normalize(&match (path.strip_prefix('~'), home) {
         (Some(rest), Some(home)) if rest.is_empty() || rest.starts_with('/') => {
             home.join(rest.trim_start_matches('/'))
         }

@@ -30,11 +30,11 @@ struct PersistedCredentials {
 }
 
 pub(super) async fn run(
-    mut work: StepContext<'_, '_, '_>,
+    work: StepContext<'_, '_, '_>,
     checkout: &Checkout,
     written: &CheckoutProgress,
 ) -> Result<Outputs, StepEnd> {
-    let state = &mut work.state;
+    let state = &work.state;
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
     let fetches = written.lacks_history || checkout.depends_on_origin();
     if checkout.remote_ref.is_none() && (!more && !fetches || state.spec.git.is_empty()) {
@@ -45,11 +45,6 @@ pub(super) async fn run(
                  repository",
             )),
         };
-    }
-    if state.spec.steps.iter().any(|step| step.cache.is_some()) {
-        let mark =
-            format!("{} {:?} {:?}", checkout.url.clone(), checkout.remote_ref, checkout.sparse);
-        state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
     work.host.machine.network.forward_urls([&checkout.url]).await;
     let env = environment(&work, checkout, &work.host.machine.environment)?;

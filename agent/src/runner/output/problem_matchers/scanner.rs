@@ -5,10 +5,9 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf};
 
-use steading_cas::Dir;
 use steading_workflow::job::Annotation;
 
-use super::{Matcher, Matchers, PartialMatches};
+use super::{Matchers, PartialMatches};
 use crate::containers::to_step_path;
 use crate::exec::workspace::Workspace;
 use crate::mask::Secrets;
@@ -28,9 +27,6 @@ pub(crate) struct ProblemScanner {
     workspace: Option<Workspace>,
     /// Directory of the source checkout, relative to the workspace.
     source_dir: PathBuf,
-    /// A directory that temporarily stands in for the workspace, such as a cached step's sandbox.
-    /// Files are looked up there first.
-    workspace_override: Option<PathBuf>,
     /// The incomplete last line of each stream.
     open: [String; 2],
     /// Multi-line match state. As on GitHub's runner, each stream has its own.
@@ -40,16 +36,6 @@ pub(crate) struct ProblemScanner {
 impl ProblemScanner {
     pub(crate) fn new(matchers: Matchers, workspace: Workspace, source_at: PathBuf) -> Self {
         Self { matchers, workspace: Some(workspace), source_dir: source_at, ..Self::default() }
-    }
-
-    /// Returns a copy of the current matchers, for [`Self::restore`].
-    pub(crate) fn checkpoint(&self) -> Vec<Matcher> {
-        self.matchers.0.lock().clone()
-    }
-
-    /// Replaces the job's matchers with an earlier copy.
-    pub(crate) fn restore(&self, heard: Vec<Matcher>) {
-        *self.matchers.0.lock() = heard;
     }
 
     /// Consumes text from one stream and returns the problems found. Lines are masked before
@@ -98,7 +84,7 @@ impl ProblemScanner {
         let Some(workspace) = &self.workspace else { return Ok(()) };
         let path = &to_step_path(workspace, Path::new(path.trim()));
         let read = || {
-            let file = self.file(workspace, path)?;
+            let file = open(workspace, path)?;
             let mut text = String::new();
             file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
             Ok::<_, io::Error>(text)
@@ -111,10 +97,6 @@ impl ProblemScanner {
         self.matchers.remove(owner);
     }
 
-    pub(crate) fn set_workspace_override(&mut self, folder: Option<PathBuf>) {
-        self.workspace_override = folder;
-    }
-
     /// Converts an absolute path in the workspace to a path relative to the source checkout. Other
     /// paths are returned unchanged.
     pub(crate) fn in_source(&self, file: &str) -> String {
@@ -124,21 +106,6 @@ impl ProblemScanner {
             Some(inside.strip_prefix(&self.source_dir).unwrap_or(inside).display().to_string())
         });
         inside.filter(|it| !it.is_empty()).unwrap_or_else(|| file.to_owned())
-    }
-
-    /// Opens a file by the path that the step uses. Falls back to the job's workspace if the file
-    /// is not in the step's sandbox.
-    fn file(&self, workspace: &Workspace, path: &Path) -> io::Result<File> {
-        let inside = path.strip_prefix(&workspace.step_paths().workspace).unwrap_or(path);
-        let (folder, name) =
-            (|path: &Path| path.parent().unwrap_or(Path::new(".")).to_owned(), path);
-        let name = Path::new(name.file_name().unwrap_or_default());
-        let instead = self.workspace_override.as_ref().filter(|_| inside.is_relative());
-        let made = instead.map(|it| Dir::open(it)?.beneath(&folder(inside))?.file(name));
-        match made {
-            Some(Ok(file)) => Ok(file),
-            _ => workspace.open_dir(&folder(path))?.file(name),
-        }
     }
 
     /// Makes the problem's file path relative to the source checkout. Clears the path if the file
@@ -158,10 +125,16 @@ impl ProblemScanner {
                 }
             }
             let inside: PathBuf = parts.into_iter().collect();
-            self.file(workspace, &inside).ok()?;
+            open(workspace, &inside).ok()?;
             Some(inside.strip_prefix(&self.source_dir).unwrap_or(&inside).display().to_string())
         });
     }
+}
+
+/// Opens a file by the path that the step uses.
+fn open(workspace: &Workspace, path: &Path) -> io::Result<File> {
+    let dir = workspace.open_dir(path.parent().unwrap_or(Path::new(".")))?;
+    dir.file(Path::new(path.file_name().unwrap_or_default()))
 }
 
 #[cfg(test)]

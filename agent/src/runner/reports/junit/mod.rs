@@ -17,7 +17,6 @@ use steading_model::limits::{JOB_LOG_STREAM, truncate_utf8};
 use steading_model::{Conclusion, Digest, DigestFunction};
 use steading_workflow::job::{StepResult, TestCase, TestSummary};
 
-use crate::cached::listed;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
 use crate::runner::command_files::json_escaped_len;
@@ -232,7 +231,15 @@ fn decode(bytes: &[u8]) -> Cow<'_, str> {
 
 fn files_of(store: Option<&Store>, trees: &[Digest]) -> HashSet<Digest> {
     let trees = trees.iter().filter_map(|root| tree::load(store?, root).ok());
-    trees.flat_map(|tree| listed::files(&tree)).collect()
+    let mut files = HashSet::new();
+    for tree in trees {
+        tree.visit(&mut |_, entry| {
+            if let tree::Entry::File(file) = entry {
+                files.insert(file.digest);
+            }
+        });
+    }
+    files
 }
 
 /// The test cases collected so far, keyed by suite, name and file.

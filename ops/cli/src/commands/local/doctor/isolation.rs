@@ -6,7 +6,6 @@
 use std::path::Path;
 
 use steading_agent::exec::limits::Cgroups;
-use steading_agent::sandbox::{self, Support};
 
 use super::{Finding, State, TUN, is_on_path, is_tun_open_to_all};
 use crate::host;
@@ -22,14 +21,10 @@ const NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
 
 const PRIVILEGED_CONTAINER: &str = "if this is a container, start it with `--privileged`";
 
-/// Checks namespaces and cgroups. `scratch` is an empty directory for the checks.
+/// Checks seccomp, namespaces and cgroups. `scratch` is an empty directory for the checks.
 pub(super) async fn findings(scratch: &Path) -> Result<Vec<Finding>, Failure> {
     let program = host::program()?;
     let machine = Machine::read();
-    let sandbox = match sandbox::support(&program, scratch) {
-        Support::Enforced => State::Found("Linux namespaces".to_owned()),
-        Support::Missing(why) => State::Missing { why, remedy: machine.namespace_remedy() },
-    };
     let cgroups = Cgroups::create(&program).map(|groups| {
         groups.remove();
         groups.missing()
@@ -37,7 +32,7 @@ pub(super) async fn findings(scratch: &Path) -> Result<Vec<Finding>, Failure> {
     let report = Box::pin(steading_agent::probe_isolation(&program, scratch)).await;
     let (memory, metadata) = (memory_limits(&cgroups), metadata_guard(report.network.is_ok()));
     Ok(vec![
-        Finding { name: "isolation", gives: "storing the results of cached steps", state: sandbox },
+        step_observation(steading_agent::observation_support()),
         control_groups(cgroups),
         memory,
         processes(report.processes, &machine),
@@ -98,6 +93,18 @@ impl Machine {
         }
         format!("{}; or pass `--network shared` to run jobs on one network", steps.join("; "))
     }
+}
+
+fn step_observation(outcome: Result<(), String>) -> Finding {
+    let state = match outcome {
+        Ok(()) => State::Found("cached steps are observed with seccomp".to_owned()),
+        Err(why) => {
+            let remedy =
+                format!("use a kernel with seccomp user notifications; {PRIVILEGED_CONTAINER}");
+            State::Missing { why, remedy }
+        }
+    };
+    Finding { name: "isolation", gives: "storing the results of cached steps", state }
 }
 
 fn processes(outcome: Result<(), String>, machine: &Machine) -> Finding {
