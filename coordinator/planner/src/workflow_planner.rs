@@ -13,7 +13,7 @@ use crate::partial_run::LegFilter;
 use crate::plan_budget::PlanBudget;
 use steading_workflow::expression::has_expression;
 use steading_workflow::expression::{Contexts, NullHost, Object, Value, interpolate};
-use steading_workflow::job::{Callers, MatrixPosition, SecretScope, Text};
+use steading_workflow::job::{CacheSpec, Callers, MatrixPosition, SecretScope, Text};
 use steading_workflow::{CacheMode, ID_TOKEN, Level, Permissions};
 use steading_workflow::{Job, Pipeline};
 
@@ -71,6 +71,7 @@ pub(super) struct CallScope {
     pub(super) deadline_ms: Option<u64>,
     pub(super) retries: Option<u32>,
     pub(super) repeatable: Option<bool>,
+    pub(super) cache: Option<Rc<CacheSpec>>,
 }
 
 /// Why a workflow is stopping, if it is. Only jobs whose `if` allows it can then start.

@@ -70,7 +70,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs a subcommand, or one of the hidden entry points through which an agent re-executes this
-/// binary as a job's supervisor or sandbox.
+/// binary, for example as a job's supervisor.
 pub fn main_with_edition(edition: Edition) -> ExitCode {
     // The hidden entry points require a single-threaded process, so check for them first.
     if let Some(code) = steading_agent::hidden_main(std::env::args_os()) {

@@ -3,14 +3,15 @@
 //! The *overlay* is the file `.steading/overlay.yml`. It adds settings such as step caching to
 //! workflows, with one section per workflow file.
 
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_workflow::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
 use steading_workflow::{
-    CalledWorkflows, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event,
-    parse_local_only,
+    CalledWorkflows, Diagnostic, LOCK_FILE, Pipeline, calls, check_overlay, did_you_mean, is_event,
+    is_yaml, parse_local_only,
 };
 
 /// File stems that select the default workflow in a directory with several workflows, in order of
@@ -156,15 +157,37 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
 }
 
 /// Returns a warning for each section of `.steading/overlay.yml` whose workflow does not exist in
-/// `source`.
+/// `source` and is not called from there.
 ///
 /// # Errors
 ///
 /// Returns diagnostics if the file is not a YAML mapping.
 pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
+    check_sections_with(source, overlay, BTreeSet::new())
+}
+
+/// Like [`check_sections`]. `known` holds workflows that are already known to be called.
+fn check_sections_with(
+    source: &Path,
+    overlay: &[u8],
+    mut known: BTreeSet<String>,
+) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
     let name = |file: &PathBuf| file.strip_prefix(source).unwrap_or(file).display().to_string();
-    let all = Vec::from_iter(all(source).iter().flatten().map(name));
-    check_overlay(overlay, &all, &|name| source.join(name).is_file())
+    let files = all(source).unwrap_or_default();
+    known.extend(files.iter().map(name));
+    let check = |known: &BTreeSet<String>| {
+        let known = Vec::from_iter(known.iter().cloned());
+        check_overlay(overlay, &known, &|name| source.join(name).is_file())
+    };
+    // Read the other workflows only if some section is still unaccounted for.
+    if check(&known)?.is_empty() {
+        return Ok(Vec::new());
+    }
+    for file in &files {
+        let called = calls(&name(file), &read(file).unwrap_or_default());
+        known.extend(called.into_iter().filter(|called| !is_yaml(called)));
+    }
+    check(&known)
 }
 
 /// Adds the warnings from [`check_sections`] to a parsed workflow.
@@ -177,7 +200,10 @@ pub fn add_overlay_warnings(
     overlay: Option<&[u8]>,
 ) {
     if let Some((parsed, overlay)) = parsed.zip(overlay) {
-        parsed.warnings.splice(..0, check_sections(source, overlay).unwrap_or_default());
+        let called = parsed.pipeline.all_jobs().into_iter().filter_map(|job| job.call.as_ref());
+        let called = called.map(|call| call.pipeline.file.clone()).collect();
+        let warnings = check_sections_with(source, overlay, called).unwrap_or_default();
+        parsed.warnings.splice(..0, warnings);
     }
 }
 

@@ -8,6 +8,7 @@
 
 mod action_metadata;
 mod action_reference;
+mod cache_default;
 mod diagnostic;
 pub mod event;
 pub mod expression;
@@ -28,6 +29,7 @@ pub mod action {
 }
 
 pub use action_reference::{LockedCommits, is_yaml};
+pub use cache_default::CacheDefault;
 pub use diagnostic::Diagnostic;
 pub use event::cache_refs;
 pub use job::stored_spec::{SharedValue, StoredSpec, StoredSpecError};

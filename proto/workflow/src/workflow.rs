@@ -6,6 +6,7 @@ use std::sync::Arc;
 use steading_model::{Resources, Spot};
 
 use crate::action_reference::LockedCommits;
+use crate::cache_default::CacheDefault;
 use crate::expression::Value;
 use crate::expression::template::has_expression;
 use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
@@ -30,6 +31,8 @@ pub struct Pipeline {
     pub permissions: Option<Permissions>,
     /// The default for jobs that do not set their own `cache-mode`.
     pub cache_mode: Option<CacheMode>,
+    /// The step cache default for jobs that do not set their own.
+    pub cache: Option<CacheDefault>,
     /// The pinned action commits, if a lock file covers this workflow.
     pub locked: Option<LockedCommits>,
     /// This file's contribution to [`Pipeline::weight`].
@@ -194,6 +197,10 @@ pub struct Job {
     pub retries: Option<u32>,
     /// Whether the job is declared safe, or unsafe, to run again after its agent is lost.
     pub repeatable: Option<bool>,
+    /// The step cache default for the job's steps, or for the workflow that the job calls.
+    pub cache: Option<CacheDefault>,
+    /// The IDs of the steps that opt out of the default with `cache: false`.
+    pub uncached_steps: BTreeSet<String>,
     /// Set if the job calls a reusable workflow. Such a job has no steps.
     pub call: Option<Call>,
     pub environment: Option<Environment>,
@@ -231,6 +238,11 @@ pub struct Call {
 }
 
 impl Call {
+    /// Whether `uses` names a repository, instead of a path in the caller's own repository.
+    pub fn is_remote(&self) -> bool {
+        !["./", "$/"].iter().any(|prefix| self.workflow.value.starts_with(prefix))
+    }
+
     /// Whether any job in the called workflow has an environment, at any depth.
     pub fn has_environment(&self) -> bool {
         let (mut open, mut seen) = (vec![&self.pipeline], BTreeSet::new());

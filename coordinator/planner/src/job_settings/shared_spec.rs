@@ -66,7 +66,7 @@ impl<'a> Planner<'a> {
             ("/contexts/vars".to_owned(), ledger.share(submission.vars, legs)?),
             ("/contexts/inputs".to_owned(), ledger.share_computed(&self.inputs.to_json(), legs)?),
             ("/contexts/needs".to_owned(), ledger.share_computed(&needs.to_json(), legs)?),
-            ("/steps".to_owned(), ledger.share(&job.steps, legs)?),
+            ("/steps".to_owned(), self.share_steps(job, legs)?),
             ("/outputs".to_owned(), ledger.share(&job.outputs, legs)?),
         ];
         let env = env.into_iter().enumerate();
@@ -83,6 +83,18 @@ impl<'a> Planner<'a> {
         let container = job.container.as_ref().map(|it| &it.spec.env);
         let secrets_given = SecretNames::read_by(&(&self.pipeline.env, &job.env, container, steps));
         Ok(SharedSpec { members, env_layers, reads_secrets, secrets_given })
+    }
+
+    /// Serializes the job's steps, with the cache default applied.
+    fn share_steps(&self, job: &'a Job, legs: usize) -> Result<SharedValue, String> {
+        let Some(default) = self.pipeline.cache_default(job, self.scope.cache.as_deref()) else {
+            return self.budget.share(&job.steps, legs);
+        };
+        // Count the copies of the default's entries before allocating them.
+        self.budget.add_bytes(default.inherited_bytes() * job.steps.len())?;
+        let repeatable = job.repeatable.or(self.scope.repeatable);
+        let steps = self.pipeline.steps_with_cache_default(job, default, repeatable);
+        self.budget.share_computed(&steps, legs)
     }
 
     /// Lowercase names of the secrets that the job reads, or `None` if they cannot be determined

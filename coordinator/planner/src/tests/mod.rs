@@ -10,6 +10,7 @@ use super::{ExecutionSite, Group, LocalMachine, Plan, Submission, Verdict, plan,
 use steading_workflow::job::{EndedJob, StepKind};
 use steading_workflow::{StoredSpec, parse_with};
 
+mod cache_defaults;
 mod deployments;
 mod limits;
 mod matrices;

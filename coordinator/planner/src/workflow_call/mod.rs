@@ -241,6 +241,12 @@ impl<'a> Planner<'a> {
         let legs = Vec::from_iter(spread.legs.iter().zip(0_u32..));
         let legs = self.leg_filter.filter_legs(job, legs, |((_, matrix), _)| matrix.as_ref());
         let none_is_wanted = legs.as_ref().err().cloned();
+        let without_identity =
+            self.permissions(job).is_none_or(|it| it.level(ID_TOKEN) != Level::Write);
+        // An identity token states that a workflow of another repository ran as written, which a
+        // caller's `ignore` or `network` setting could make untrue.
+        let cache = self.pipeline.cache_default(job, self.scope.cache.as_deref());
+        let cache = cache.filter(|_| without_identity || !call.is_remote()).map(Rc::new);
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
             let mut contexts = contexts.clone();
@@ -266,9 +272,7 @@ impl<'a> Planner<'a> {
                 halt: None,
                 secrets: self.scope.secrets.clone(),
                 permissions: self.permissions(job),
-                without_identity: self
-                    .permissions(job)
-                    .is_none_or(|it| it.level(ID_TOKEN) != Level::Write),
+                without_identity,
                 cache_mode: self.cache_mode(job),
                 group: None,
                 locks: Vec::new(),
@@ -278,6 +282,7 @@ impl<'a> Planner<'a> {
                 deadline_ms: job.deadline_ms.or(self.scope.deadline_ms),
                 retries: job.retries.or(self.scope.retries),
                 repeatable: job.repeatable.or(self.scope.repeatable),
+                cache: cache.clone(),
             };
             // Count the job name prefix toward the plan's size, because it may be long and each
             // matrix combination has its own.

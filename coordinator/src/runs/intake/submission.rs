@@ -86,6 +86,9 @@ pub(crate) struct Submission {
     pub(crate) order: Option<Ordered>,
     #[serde(default, skip_serializing_if = "JobSelection::is_whole")]
     pub(crate) part: JobSelection,
+    /// Whether the run was submitted with `--cache`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cache: bool,
 }
 
 /// Placeholder for the run's ID in its name, which is evaluated before the ID is assigned.
@@ -219,6 +222,7 @@ impl ValidatedRequest {
             file,
             author: bounded("author", request.author)?,
             part: part(request.jobs, &request.matrix)?,
+            cache: request.cache,
             ..Submission::default()
         };
         for (field, map) in [("inputs", &submission.inputs), ("env", &submission.env)] {

@@ -121,6 +121,12 @@ pub struct Agent {
     /// Maximum size of the agent's local cache, in GiB; a file smaller than 16 KiB counts as 16 KiB
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
+    /// Fraction of step cache hits to verify, from 0 to 1
+    ///
+    /// The agent executes such a step instead of using its cache hit, and reports any differences
+    /// in the step's log.
+    #[arg(long, value_name = "RATE", default_value_t = 0.0, value_parser = super::values::fraction)]
+    pub verify_cache: f64,
     /// Serve large cached directory trees to other agents over mTLS on this address, such as
     /// 0.0.0.0:7001
     ///

@@ -37,6 +37,10 @@ pub struct Host {
     /// Keep the workspaces of failed jobs, and print how to open a shell in them
     #[arg(long)]
     pub keep: bool,
+    /// Execute each cached step instead of using its cache hit, and report any differences
+    #[arg(long)]
+    #[serde(default)]
+    pub verify_cache: bool,
     #[command(flatten)]
     #[serde(default)]
     pub networks: super::JobNetworks,

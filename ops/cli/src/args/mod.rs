@@ -87,6 +87,12 @@ pub struct Submission {
     /// directory.
     #[arg(long, value_name = "SHA")]
     pub sha: Option<String>,
+    /// Cache all `run` steps, as if the workflow had `x-steading: {cache: true}`
+    ///
+    /// Steps that receive a secret, background steps and jobs with an `environment` are not cached.
+    /// The `cache` settings of the workflow, its jobs and its steps take precedence.
+    #[arg(long)]
+    pub cache: bool,
     /// Project that the run belongs to
     #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     pub project: String,

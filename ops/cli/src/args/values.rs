@@ -33,9 +33,23 @@ pub fn json_object(description: &str, bytes: &[u8]) -> Result<Map<String, Value>
     }
 }
 
+/// Parses a number from 0 to 1.
+pub(super) fn fraction(text: &str) -> Result<f64, &'static str> {
+    let number = text.parse().ok().filter(|number| (0.0..=1.0).contains(number));
+    number.ok_or("expected a number from 0 to 1, such as 0.01")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fraction_is_between_zero_and_one() {
+        assert_eq!(["0", "0.25", "1"].map(fraction), [Ok(0.0), Ok(0.25), Ok(1.0)]);
+        for text in ["", "-0.1", "1.1", "5%", "NaN", "inf"] {
+            assert!(fraction(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn a_duration_has_a_unit() {

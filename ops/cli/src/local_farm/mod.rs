@@ -92,6 +92,8 @@ pub struct AgentOptions {
     pub user: RunAs,
     pub isolation: steading_agent::IsolationSetting,
     pub keeps_failed: bool,
+    /// The fraction of step cache hits that are verified by executing the step.
+    pub verify_cache_rate: f64,
 }
 
 impl AgentOptions {
@@ -119,6 +121,7 @@ impl AgentOptions {
             isolation: self.isolation,
             sharing: None,
             keeps_failed: self.keeps_failed,
+            verify_cache_rate: self.verify_cache_rate,
             containers: steading_agent::ContainersSetting::HostEngine,
             images: self.images,
             properties: Default::default(),

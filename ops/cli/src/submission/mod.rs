@@ -158,6 +158,7 @@ pub(crate) fn prepare_with(
         secrets,
         jobs: args.jobs.clone(),
         matrix: args.matrix.clone(),
+        cache: args.cache,
         ..Default::default()
     };
     warn_ignored_env_overrides(&request);

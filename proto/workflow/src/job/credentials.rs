@@ -39,7 +39,7 @@ impl SecretNames {
         // Fast path: most workflows never mention `secrets`, so their strings need no parsing.
         let has_word = |json: String| json.to_ascii_lowercase().contains("secrets");
         if serde_json::to_string(texts).is_ok_and(has_word) {
-            read_strings(&serde_json::json!(texts), &mut members);
+            read_strings(&serde_json::json!(texts), "secrets", &mut members);
         }
         Self { names: (!members.all).then_some(members.named) }
     }
@@ -52,11 +52,11 @@ impl SecretNames {
 impl StepSpec {
     /// Whether a credential could let this step change the outside world.
     ///
-    /// Built-in actions are designed to be safe to repeat. Cached steps count as safe too, because
-    /// a cache hit may skip them anyway.
+    /// Built-in actions are designed to be safe to repeat. Cache settings do not make a step safe,
+    /// because a step with a credential is executed like an uncached step.
     pub fn can_have_side_effects(&self) -> bool {
         match &self.kind {
-            StepKind::Run { .. } => self.cache.is_none(),
+            StepKind::Run { .. } => true,
             StepKind::Uses { action, .. } => {
                 !matches!(action.parse(), Ok(ActionReference::Native { .. }))
             }
@@ -132,11 +132,21 @@ pub fn is_implicit(secret: &str) -> bool {
     implicit.iter().any(|name| secret.eq_ignore_ascii_case(name))
 }
 
-fn read_strings(value: &serde_json::Value, members: &mut Members) {
+/// Whether an expression in any string of `texts` reads a secret, including `github.token`.
+pub(crate) fn reads_secret(texts: &impl Serialize) -> bool {
+    let texts = serde_json::json!(texts);
+    let (mut secrets, mut github) = (Members::default(), Members::default());
+    read_strings(&texts, "secrets", &mut secrets);
+    read_strings(&texts, "github", &mut github);
+    secrets != Members::default() || github.has("token")
+}
+
+fn read_strings(value: &serde_json::Value, context: &str, members: &mut Members) {
+    let read = |value| read_strings(value, context, members);
     match value {
-        serde_json::Value::String(text) => members.read(text, false, "secrets"),
-        serde_json::Value::Array(items) => items.iter().for_each(|it| read_strings(it, members)),
-        serde_json::Value::Object(map) => map.values().for_each(|it| read_strings(it, members)),
+        serde_json::Value::Array(items) => items.iter().for_each(read),
+        serde_json::Value::Object(map) => map.values().for_each(read),
+        serde_json::Value::String(text) => members.read(text, false, context),
         _ => (),
     }
 }

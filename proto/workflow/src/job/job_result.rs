@@ -112,8 +112,8 @@ pub struct StepResult {
     /// The class of the failure, which distinguishes a timeout from a user error.
     #[serde(default)]
     pub failure_class: Option<String>,
-    /// For a failed cached step, the workspace files that its output mentions but its `inputs` do
-    /// not cover.
+    /// Only agents of earlier releases set this: the workspace files that a failed cached step's
+    /// output mentions but its `inputs` do not cover.
     #[serde(default)]
     pub undeclared: Vec<String>,
     /// Milliseconds since the Unix epoch.

@@ -460,27 +460,49 @@ pub enum StepKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheSpec {
-    /// If true, the input is the whole workspace except `.git`, and the output is the whole
-    /// workspace after the step.
+    /// True if the step has no `inputs`. The step then sees the whole workspace, and all of its
+    /// changes are outputs.
     pub whole: bool,
-    /// Glob patterns for the input files, relative to the workspace. A leading `!` excludes files.
+    /// Glob patterns for the workspace files that the step sees, in addition to the files under
+    /// `outputs`. A leading `!` excludes files.
     pub inputs: Vec<String>,
-    /// Glob patterns for the output files, in the same syntax as `inputs`. A leading `?` marks an
-    /// optional output.
+    /// Glob patterns for the workspace changes that are kept, in the same syntax as `inputs`. A
+    /// leading `?` marks an optional output.
     pub outputs: Vec<String>,
-    /// The `GITHUB_*` and `RUNNER_*` variables that the step reads. Their values are part of the
-    /// cache key.
+    /// Variables that are part of the cache key even if they differ per commit, ref or run.
     pub env: Vec<String>,
-    /// Absolute paths outside the workspace whose contents are part of the cache key.
+    /// Has no effect. Earlier releases hashed these paths.
     pub tools: Vec<String>,
-    /// Secrets that the step uses.
+    /// Secrets that the job receives for this step, even if no expression refers to them.
     pub secrets: Vec<String>,
-    /// Set if the step uses the network. The cached result is valid for this many seconds.
+    /// Set by `network: true`. A result is stored even if the step contacted outside hosts, and is
+    /// valid for this many seconds.
     pub network_max_age_s: Option<u64>,
-    /// If true, writing outside the declared outputs fails the step.
+    /// If true, changing the workspace outside `outputs` fails the step.
     pub strict: bool,
-    /// If true, the result is still cached on the local machine when the step cannot be sandboxed.
+    /// Has no effect. Earlier releases ran cached steps in a sandbox.
     pub isolation_optional: bool,
+    /// Paths and variables that are left out of the cache key. An ignored path is not restored
+    /// either. Each entry is tried both as a path pattern (relative to the workspace, `~/…` or
+    /// absolute) and as a variable name in which `*` matches any characters.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ignore: Vec<String>,
+    /// Set by `network: false`, which blocks outside hosts. Without any `network` setting, the step
+    /// has the network, but a result that used it is not stored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub blocks_network: bool,
+}
+
+impl CacheSpec {
+    /// The settings of `cache: true`.
+    pub fn whole_workspace() -> Self {
+        Self { whole: true, ..Self::default() }
+    }
+
+    /// The total size of the entries that steps inherit if these settings are a default.
+    pub fn inherited_bytes(&self) -> usize {
+        self.ignore.iter().chain(&self.env).map(String::len).sum()
+    }
 }
 
 /// The planner's view of a finished job, or of one finished leg of a matrix job.
@@ -498,6 +520,17 @@ pub struct EndedJob {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cache_settings_without_newer_fields_keep_their_stored_form() {
+        let stored = concat!(
+            r#"{"whole":true,"inputs":[],"outputs":[],"env":[],"tools":[],"secrets":[],"#,
+            r#""network_max_age_s":null,"strict":false,"isolation_optional":false}"#
+        );
+        let spec: CacheSpec = serde_json::from_str(stored).unwrap();
+        assert_eq!(spec, CacheSpec::whole_workspace());
+        assert_eq!(serde_json::to_string(&spec).unwrap(), stored);
+    }
 
     #[test]
     fn kind_is_derived_from_the_stored_fields() {

@@ -1,7 +1,5 @@
 //! Warnings about workflows that are valid but unsafe, unportable or probably mistaken.
 
-use std::collections::BTreeSet;
-
 use super::context_references::Reference;
 use super::name_suggestions::suggest_label;
 use super::node_reader::{Reader, WARNINGS_MAX};
@@ -215,12 +213,6 @@ pub(super) fn unknown_steps<'a>(
         let message = format!("`steps.{name}` is always empty: no step has the id `{name}`");
         reader.warning(place, message, "set `id` on the step that you want to reference");
     }
-}
-
-/// Collects the names of the referenced secrets. `*` means that all secrets are read.
-pub(super) fn secrets(references: &[Reference]) -> BTreeSet<String> {
-    let secrets = references.iter().filter(|reference| reference.path[0] == "secrets");
-    secrets.map(|secret| secret.path.get(1).map_or("*", String::as_str).to_owned()).collect()
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ mod sections;
 mod tests;
 mod yaml;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 
@@ -144,7 +144,7 @@ fn read_file(
     let root = root(file, text, MINIMUM_HINT)?;
     let mut reader = Reader::new(file, text);
     reader.locked = locked;
-    let (mut parsed, mut jobs, secrets) = workflow(&mut reader, &root);
+    let (mut parsed, mut jobs) = workflow(&mut reader, &root);
     (parsed.locked, parsed.expanded_bytes) = (reader.locked.cloned(), root.expanded_bytes());
     if let Some(overlay) = overlay {
         let text = decode(OVERLAY_FILE, overlay)?;
@@ -162,7 +162,7 @@ fn read_file(
             reader.warnings.append(&mut overlay.warnings);
         }
     }
-    sections::steading_settings::check_cached_steps(&mut reader, &secrets, &jobs);
+    sections::cache_settings::check(&mut reader, &parsed, &jobs);
     file.clone_into(&mut parsed.file);
     parsed.jobs = jobs.into_iter().map(finish).collect();
     needs_graph::check(&mut reader, &mut parsed.jobs);
@@ -176,8 +176,9 @@ fn read_file(
 /// Checks the overlay file (`.steading/overlay.yml`) on its own, and warns about sections for
 /// unknown files. The contents of each section are checked when its workflow is parsed.
 ///
-/// `files` lists the known workflows. `exists` tests for any other file in the repository, because
-/// a workflow may be in any directory.
+/// `files` lists the known workflows, including the called workflows of other repositories as
+/// `OWNER/REPO/PATH@REF`. `exists` tests for any other file in the repository, because a workflow
+/// may be in any directory.
 ///
 /// # Errors
 ///
@@ -197,6 +198,8 @@ pub fn check_overlay(
 
 fn finish(parsed: ParsedJob) -> crate::workflow::Job {
     let mut job = parsed.job;
+    let uncached = parsed.steps.iter().filter(|step| step.opts_out_of_cache);
+    job.uncached_steps = uncached.map(|step| step.spec.id.clone()).collect();
     job.steps = parsed.steps.into_iter().map(|step| step.spec).collect();
     job
 }
@@ -253,12 +256,11 @@ const WORKFLOW_KEYS: &[&str] = &[
 const MINIMUM_HINT: &str =
     "a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`";
 
-/// Parses the top level of a workflow. Returns the workflow without its jobs, the jobs, and the
-/// secrets that the top-level `env` reads.
-fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, BTreeSet<String>) {
+/// Parses the top level of a workflow. Returns the workflow without its jobs, and the jobs.
+fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>) {
     let mut pipeline = Pipeline::default();
     let Some(fields) = reader.fields(root, "a workflow", WORKFLOW_KEYS, &[]) else {
-        return (pipeline, Vec::new(), BTreeSet::new());
+        return (pipeline, Vec::new());
     };
     for name in ["on", "jobs"] {
         if fields.get(name).is_none() {
@@ -271,12 +273,10 @@ fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, 
         .and_then(|node| reader.text(node, "`run-name`", allowed_contexts::WORKFLOW));
     pipeline.on =
         fields.get("on").map(|node| sections::trigger::read(reader, node)).unwrap_or_default();
-    let first = reader.references.len();
     pipeline.env = fields
         .get("env")
         .map(|node| sections::step::env(reader, node, allowed_contexts::WORKFLOW_ENV))
         .unwrap_or_default();
-    let secrets = lint::secrets(&reader.references[first..]);
     pipeline.defaults = fields
         .get("defaults")
         .map(|node| sections::job::defaults(reader, node, false))
@@ -290,7 +290,7 @@ fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, 
     if let Some(node) = fields.get("x-steading") {
         sections::steading_settings::apply_to_pipeline(reader, node, &mut pipeline, &mut jobs);
     }
-    (pipeline, jobs, secrets)
+    (pipeline, jobs)
 }
 
 fn jobs(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Vec<ParsedJob> {

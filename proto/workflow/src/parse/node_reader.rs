@@ -52,7 +52,7 @@ pub(super) struct Reader<'a> {
 const EXTENSION_KEY: &str = "x-steading";
 const STEP_EXTENSION_KEYS: [&str; 1] = ["cache"];
 pub(super) const CACHE_KEYS: &[&str] =
-    &["inputs", "outputs", "env", "tools", "secrets", "network", "strict", "isolation"];
+    &["inputs", "outputs", "ignore", "env", "tools", "secrets", "network", "strict", "isolation"];
 
 /// The recognized entries of a YAML mapping.
 #[derive(Debug)]
@@ -157,8 +157,6 @@ impl<'a> Reader<'a> {
             let name = key.text().unwrap_or_default();
             if known.contains(&name.as_str()) {
                 entries.push((name, key, value));
-            } else if name == "cache" && later.contains(&"cache") {
-                self.error(key.place, "`cache` can only be set on a step");
             } else if later.contains(&name.as_str()) {
                 self.error(key.place, format!("`{name}` is not supported yet"));
             } else if template::has_expression(&name) {

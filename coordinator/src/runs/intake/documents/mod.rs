@@ -163,7 +163,11 @@ fn read_pipeline(submission: &Submission) -> Result<ParsedWorkflow, ParseError> 
     let Submission { file, pipeline, overlay, called, .. } = submission;
     let overlay = overlay.as_ref().map(String::as_bytes);
     let parsed = steading_workflow::parse_with(file, pipeline.as_bytes(), overlay, called);
-    parsed.map(|it| (Arc::new(it.pipeline), it.warnings)).map_err(ParseError::Diagnostics)
+    let mut parsed = parsed.map_err(ParseError::Diagnostics)?;
+    if submission.cache {
+        parsed.pipeline.cache_by_default();
+    }
+    Ok((Arc::new(parsed.pipeline), parsed.warnings))
 }
 
 /// The details of a submission that lists of runs display.
@@ -286,8 +290,8 @@ impl ProjectDocuments {
 
     /// Like [`Parsed::new`], but reuses a cached parse of the same workflow.
     pub(crate) fn parse(&self, submission: Submission) -> Result<ParsedSubmission, ParseError> {
-        let Submission { file, pipeline, overlay, called, .. } = &submission;
-        let texts = serde_json::json!([file, pipeline, overlay, called]).to_string();
+        let Submission { file, pipeline, overlay, called, cache, .. } = &submission;
+        let texts = serde_json::json!([file, pipeline, overlay, called, cache]).to_string();
         let key = (self.front.space(), steading_cas::hash::digest_of(FUNCTION, texts.as_bytes()));
         let read = self.all.pipelines.get(&key).map_or_else(|| read_pipeline(&submission), Ok)?;
         let warned: usize = read.1.iter().map(|warning| warning.to_string().len()).sum();

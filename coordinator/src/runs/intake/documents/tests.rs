@@ -25,10 +25,12 @@ fn workflow_cache_misses_for_changed_text_or_another_project() {
         read(2, |_| ()),
         read(1, |it| it.file.insert(0, 'x')),
         read(1, |it| it.pipeline.push('\n')),
+        read(1, |it| it.cache = true),
         read(1, |it| it.overlay = Some("{}".to_owned())),
         read(1, |it| drop(it.called.insert("b.yml".to_owned(), String::new()))),
     ];
     assert!(others.iter().all(|other| !Arc::ptr_eq(&first, other)));
+    assert!(first.cache.is_none() && read(1, |it| it.cache = true).cache.is_some());
     let large_by_aliases = |it: &mut Submission| {
         let steps = format!("&a {{run: {}}}{}", "x".repeat(10_000), ", *a".repeat(300));
         it.pipeline = it.pipeline.replace("{run: make}", &steps);

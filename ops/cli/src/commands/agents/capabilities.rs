@@ -69,7 +69,7 @@ impl fmt::Display for Missing<'_> {
         let effect = match self.capability {
             Capability::Containers => "cannot run containers",
             Capability::SlotUsers => "cannot run jobs as separate users",
-            Capability::Sandbox => "cannot create the sandbox for cached steps",
+            Capability::Sandbox => "cannot observe steps, so steps run without the step cache",
             Capability::ResourceLimits => "cannot use cgroups to enforce the `resources` of jobs",
             Capability::JobNetwork => {
                 "cannot give each job its own network, so jobs run one at a time on each agent"

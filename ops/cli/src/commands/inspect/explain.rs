@@ -98,10 +98,7 @@ fn strip_local_agent(state: &str) -> String {
 /// from the agent's clock.
 fn activity_suffix(row: &v1::Job, now_ms: u64) -> String {
     if let Some(step) = current_step(row) {
-        let is_first = step.status() == v1::step_progress::Status::ReadsTools;
-        let why = wait_reason(step)
-            .or(is_first.then_some("scanning the machine's tools for the first time"));
-        let why = why.map_or_else(String::new, |why| format!(" ({why})"));
+        let why = wait_reason(step).map_or_else(String::new, |why| format!(" ({why})"));
         let since = duration(now_ms.saturating_sub(step.started_ms));
         return format!(": {}{why}, {since} elapsed", step_title(step.index, &step.name));
     }

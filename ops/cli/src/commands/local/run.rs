@@ -219,7 +219,17 @@ fn agent(
         mounts: Vec::new(),
         network: host.networks.setting(),
     };
-    Ok(AgentOptions { slots, labels, images, actions, user, isolation, keeps_failed })
+    let verify_cache_rate = if host.verify_cache { 1.0 } else { 0.0 };
+    Ok(AgentOptions {
+        slots,
+        labels,
+        images,
+        actions,
+        user,
+        isolation,
+        keeps_failed,
+        verify_cache_rate,
+    })
 }
 
 /// Stops the in-process farm. `outcome` holds the run's outcome, and whether the command stopped

@@ -198,6 +198,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         user,
         isolation,
         keeps_failed: false,
+        verify_cache_rate: args.verify_cache,
         containers,
         images,
         properties: properties.collect(),

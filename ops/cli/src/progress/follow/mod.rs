@@ -356,7 +356,6 @@ impl Follower<'_> {
             Change::Waits { job } => {
                 self.waits.print_job_waiting(self.screen, &self.view, job, &self.options.run_args);
             }
-            Change::ScanningTools => self.waits.print_tool_scan(self.screen),
             Change::Done { job } => {
                 self.screen.remove_job(job);
                 if self.streamed_attempts.contains_key(&job) {

@@ -48,9 +48,6 @@ pub enum Change {
     Step { job: u64, step: v1::StepProgress },
     /// A step is waiting for another job.
     StepWaits { job: u64, step: v1::StepProgress },
-    /// A cached step is scanning the machine's installed tools to compute its cache key. Every
-    /// watch event produces this change until the scan finishes.
-    ScanningTools,
     /// A running job was updated. Only the job's progress line shows this change.
     Progressed { job: u64 },
     /// An attempt has ended, and the job will be retried.
@@ -223,9 +220,6 @@ impl TrackedJob {
             {
                 changes.push(Change::StepWaits { job: id, step: step.clone() });
             }
-            if step.status() == v1::step_progress::Status::ReadsTools {
-                changes.push(Change::ScanningTools);
-            }
         }
         // When a concurrency group's queue advances, every waiting job gets a new reason. Print the
         // shared summary only once.
@@ -359,7 +353,6 @@ mod tests {
             Change::Progressed { .. } => "moved".to_owned(),
             Change::Retrying { .. } => "again".to_owned(),
             Change::Waits { .. } => "waits".to_owned(),
-            Change::ScanningTools => "reads tools".to_owned(),
             Change::Done { .. } => "done".to_owned(),
         }
     }

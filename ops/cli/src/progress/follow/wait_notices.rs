@@ -5,21 +5,17 @@ use steading_proto::v1::wait::Kind;
 
 use super::run_state::RunState;
 use crate::progress::screen::Screen;
-use crate::ui::output::eprintln_wrapped;
 use crate::ui::text::clean;
 
 const NO_AGENT_HINT: &str = "  hint: the job waits for a matching agent to join, and fails if none \
     joins in time (by default, three minutes for labels that the farm has never had, otherwise a day)";
 const PARTIAL_RUN_HINT: &str =
     "  to run only the other jobs, submit with `--job ID` or `--matrix KEY=VALUE`";
-const TOOL_SCAN_NOTE: &str =
-    "the first cached step on a machine scans the installed tools, which may take a minute";
 
 /// Tracks which hints have already been printed.
 #[derive(Debug, Default)]
 pub(super) struct WaitNotices {
     printed_no_agent_hint: bool,
-    printed_tool_scan_note: bool,
     /// The most recently printed list of the agents' labels.
     labels: String,
 }
@@ -46,16 +42,6 @@ impl WaitNotices {
             }
             let force = if view.run().cancelling { " --force" } else { "" };
             screen.line(format!("  to cancel the run: stead cancel{run_args}{force}"));
-        }
-    }
-
-    /// Prints a one-time note that a cached step is scanning the installed tools to compute its
-    /// cache key.
-    pub(super) fn print_tool_scan(&mut self, screen: &Screen) {
-        match (std::mem::replace(&mut self.printed_tool_scan_note, true), screen.is_live()) {
-            (true, _) => (),
-            (false, true) => screen.prose(TOOL_SCAN_NOTE),
-            (false, false) => eprintln_wrapped!("note: {TOOL_SCAN_NOTE}"),
         }
     }
 

@@ -16,9 +16,6 @@ use crate::ui::text::{clean, count, duration};
 /// every miss.
 pub const LISTED_STEPS_MAX: usize = 3;
 
-/// Maximum number of undeclared input files that a hint lists.
-const LISTED_FILES_MAX: usize = 20;
-
 /// Minimum terminal width at which a progress line shows the full reason for a wait.
 const WIDE_TERMINAL_COLUMNS: usize = 110;
 
@@ -201,16 +198,6 @@ pub fn failed_step(
     let lines = lines.filter(|it| is_shown && it.strip_prefix("##[error]") != Some(&step.message));
     for (word, rest) in lines.filter_map(|line| split_marker(line.as_bytes())) {
         let _ = writeln!(text, "    {word}{}", String::from_utf8_lossy(rest));
-    }
-    if !step.undeclared.is_empty() {
-        text.push_str("  the step's output mentions files that are not declared as inputs:\n");
-        for file in step.undeclared.iter().take(LISTED_FILES_MAX) {
-            let _ = writeln!(text, "    {}", clean(file));
-        }
-        if let Some(more) = step.undeclared.len().checked_sub(LISTED_FILES_MAX + 1) {
-            let _ = writeln!(text, "    and {} more", more + 1);
-        }
-        text.push_str("  hint: a cached step can read only the files in its `cache.inputs`\n");
     }
     if tail.contains("No names found, cannot describe") || tail.contains("No tags can describe") {
         text.push_str(
@@ -422,19 +409,11 @@ mod tests {
 
     #[test]
     fn a_failed_step_shows_its_exit_its_last_lines_and_the_command_for_all_of_them() {
-        let step = StepResult {
-            index: 1,
-            name: "Test".to_owned(),
-            exit_code: Some(2),
-            undeclared: vec!["src/b.h".to_owned()],
-            ..result()
-        };
+        let step = StepResult { index: 1, name: "Test".to_owned(), exit_code: Some(2), ..result() };
         assert_eq!(failed_line(&step), "  step 2 Test: exit code 2");
         assert_eq!(
             failed_step(&step, ("x\ny\n", true), true, "stead logs run-1 b"),
             "    …\n    x\n    y\n  \
-             the step's output mentions files that are not declared as inputs:\n    \
-             src/b.h\n  hint: a cached step can read only the files in its `cache.inputs`\n  \
              full log: stead logs run-1 b --step 2\n"
         );
         let killed =

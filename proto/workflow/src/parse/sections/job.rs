@@ -1,7 +1,5 @@
 //! Parses one entry under `jobs:`.
 
-use std::collections::BTreeSet;
-
 use super::concurrency;
 use super::container;
 use super::permissions;
@@ -67,7 +65,6 @@ pub(crate) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     let fields = reader.fields(node, "a job", JOB_KEYS, &[])?;
     let first = reader.references.len();
     let env = fields.get("env").map(|node| step::env(reader, node, allowed_contexts::JOB_ENV));
-    let env_secrets = lint::secrets(&reader.references[first..]);
     let steps = fields
         .get("steps")
         .map(|node| step::read(reader, node, StepOwner::Job))
@@ -110,7 +107,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
         ..common(reader, name, key, &fields)
     };
     snapshot(reader, &fields);
-    let mut parsed = ParsedJob { job, steps, env_secrets };
+    let mut parsed = ParsedJob { job, steps };
     if let Some(node) = fields.get("x-steading") {
         steading_settings::apply_to_job(reader, node, &mut parsed);
     }
@@ -130,7 +127,7 @@ fn caller(reader: &mut Reader<'_>, name: String, key: &Node, node: &Node) -> Opt
     job.concurrency = fields
         .get("concurrency")
         .and_then(|node| concurrency::read(reader, node, allowed_contexts::JOB));
-    let mut parsed = ParsedJob { job, steps: Vec::new(), env_secrets: BTreeSet::new() };
+    let mut parsed = ParsedJob { job, steps: Vec::new() };
     if let Some(node) = fields.get("x-steading") {
         steading_settings::apply_to_job(reader, node, &mut parsed);
     }

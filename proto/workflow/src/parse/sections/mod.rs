@@ -1,5 +1,6 @@
 //! Parsers for the sections of a workflow file, such as `on`, `jobs` and `steps`.
 
+pub(crate) mod cache_settings;
 pub(crate) mod concurrency;
 mod container;
 pub(crate) mod job;

@@ -1,26 +1,26 @@
 //! Parses Steading's own settings, which come from `x-steading:` keys and from the overlay file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use steading_model::limits::PRIORITY_MAX;
 use steading_model::parse_duration_s;
 use steading_model::{Resources, Spot};
 
+use super::{cache_settings, workflow_call};
 use crate::action_reference::is_yaml;
-use crate::expression::{Value, fold_case};
-use crate::job::{CacheSpec, StepKind, StepSpec};
+use crate::expression::fold_case;
 use crate::parse::allowed_contexts;
-use crate::parse::name_suggestions::list;
-use crate::parse::node_reader::{CACHE_KEYS, Fields, Reader};
-use crate::parse::parsed_job::{ParsedJob, select};
-use crate::parse::yaml::{Kind, Node};
+use crate::parse::node_reader::{Fields, Reader};
+use crate::parse::parsed_job::{ParsedJob, ParsedStep, StepSelector};
+use crate::parse::yaml::Node;
 use crate::workflow::Pipeline;
 
 /// Settings for a job. At the workflow level, they are defaults for all jobs.
-const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry", "repeatable"];
+const JOB_KEYS: &[&str] =
+    &["priority", "resources", "spot", "deadline", "retry", "repeatable", "cache"];
 
-/// Step-level keys. On a workflow or job, they get a specific error instead of "unknown key".
-const STEP_KEYS: &[&str] = &["cache", "mounts"];
+/// Keys that are reported as not supported yet instead of as unknown.
+const RESERVED_KEYS: &[&str] = &["mounts"];
 
 const GITHUB_WORKFLOWS_DIRECTORY: &str = ".github/workflows/";
 
@@ -30,8 +30,8 @@ pub const NOT_FOR_GITHUB: &str = "GitHub rejects a workflow that contains `x-ste
 /// Maximum value of a job's `retry` setting.
 const RETRIES_MAX: u32 = 10;
 
-/// Default lifetime, in seconds, of the cached result of a step that uses the network.
-const NETWORK_MAX_AGE_S: u64 = 24 * 3_600;
+/// Maximum number of steps that the error for an ambiguous overlay selector lists.
+const AMBIGUOUS_STEPS_LISTED_MAX: usize = 10;
 
 /// Reads the keys of an `x-steading` mapping. Warns once per file under `.github/workflows` that
 /// GitHub will reject the file.
@@ -57,7 +57,7 @@ pub(crate) fn apply_to_pipeline(
     pipeline: &mut Pipeline,
     jobs: &mut [ParsedJob],
 ) {
-    let Some(fields) = fields(reader, node, JOB_KEYS, STEP_KEYS) else { return };
+    let Some(fields) = fields(reader, node, JOB_KEYS, RESERVED_KEYS) else { return };
     apply_pipeline_fields(reader, &fields, pipeline, jobs);
 }
 
@@ -70,6 +70,9 @@ fn apply_pipeline_fields(
 ) {
     if let Some(priority) = priority(reader, fields) {
         pipeline.priority = priority;
+    }
+    if let Some(node) = fields.get("cache") {
+        pipeline.cache = cache_settings::default(reader, node);
     }
     if let Some(node) = fields.get("resources") {
         let default = resources(reader, node, Resources::default());
@@ -89,7 +92,8 @@ fn apply_pipeline_fields(
 
 /// Applies a job's `x-steading` settings.
 pub(crate) fn apply_to_job(reader: &mut Reader<'_>, node: &Node, job: &mut ParsedJob) {
-    let Some(fields) = fields(reader, node, &[JOB_KEYS, &["release"]].concat(), STEP_KEYS) else {
+    let Some(fields) = fields(reader, node, &[JOB_KEYS, &["release"]].concat(), RESERVED_KEYS)
+    else {
         return;
     };
     apply_job_fields(reader, &fields, job);
@@ -101,6 +105,9 @@ fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut Pars
     }
     if let Some(node) = fields.get("resources") {
         job.job.resources = resources(reader, node, job.job.resources);
+    }
+    if let Some(node) = fields.get("cache") {
+        job.job.cache = cache_settings::default(reader, node);
     }
     job.job.spot = spot(reader, fields).or(job.job.spot);
     job.job.deadline_ms = deadline_ms(reader, fields).or(job.job.deadline_ms);
@@ -161,11 +168,12 @@ fn repeatable(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<bool> {
 }
 
 /// Applies a step's `x-steading` settings.
-pub(crate) fn apply_to_step(reader: &mut Reader<'_>, node: &Node, step: &mut StepSpec) {
-    let later = [JOB_KEYS, &["mounts"]].concat();
+pub(crate) fn apply_to_step(reader: &mut Reader<'_>, node: &Node, step: &mut ParsedStep) {
+    let later = [JOB_KEYS, RESERVED_KEYS].concat();
     let Some(fields) = fields(reader, node, &["cache"], &later) else { return };
     if let Some(node) = fields.get("cache") {
-        step.cache = cache(reader, node);
+        step.spec.cache = cache_settings::for_step(reader, node);
+        step.opts_out_of_cache = step.spec.cache.is_none();
     }
 }
 
@@ -239,143 +247,6 @@ fn memory_mib(text: &str) -> Option<u32> {
     (mib >= 1.0 && mib <= f64::from(u32::MAX)).then_some(mib as u32)
 }
 
-/// Tool managers in the home directory, which `cache.tools` accepts by name instead of by path.
-const TOOL_MANAGERS: [&str; 3] = ["nvm", "pyenv", "rustup"];
-
-/// Parses a step's `cache:`. Returns `None` for `false` or an invalid value.
-fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
-    if let Kind::Scalar { value: Value::Bool(cached), .. } = node.kind {
-        return cached.then(|| CacheSpec { whole: true, ..CacheSpec::default() });
-    }
-    if !matches!(node.kind, Kind::Mapping(_)) {
-        reader.type_error(node, "`cache`", "`true` or a mapping of inputs and outputs");
-        return None;
-    }
-    let fields = reader.fields(node, "`cache`", CACHE_KEYS, &["mounts", "scope"])?;
-    let mut strings = |name: &str| {
-        fields
-            .get(name)
-            .map(|node| reader.non_empty_literals(node, &format!("`{name}`")))
-            .unwrap_or_default()
-    };
-    let (inputs, outputs) = (strings("inputs"), strings("outputs"));
-    let (env, tools, secrets) = (strings("env"), strings("tools"), strings("secrets"));
-    check_patterns(reader, &fields, "inputs", &inputs);
-    check_patterns(reader, &fields, "outputs", &outputs);
-    let is_known = |tool: &String| tool.starts_with('/') || TOOL_MANAGERS.contains(&tool.as_str());
-    if let Some(tool) = tools.iter().find(|tool| !is_known(tool)) {
-        let place = fields.get("tools").map_or(node.place, |node| node.place);
-        reader.error(
-            place,
-            format!("tool `{tool}` must be an absolute path, `nvm`, `pyenv` or `rustup`"),
-        );
-    }
-    let whole = fields.get("inputs").is_none();
-    if whole && fields.get("outputs").is_some() {
-        reader.error_with_hint(
-            node.place,
-            "`cache` has `outputs` but no `inputs`",
-            "set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the \
-             whole workspace",
-        );
-    }
-    let network_max_age_s = fields.get("network").and_then(|node| network(reader, node));
-    let strict = reader.flag(&fields, "strict");
-    let isolation_optional = fields.get("isolation").is_some_and(|node| isolation(reader, node));
-    Some(CacheSpec {
-        whole,
-        inputs,
-        outputs,
-        env,
-        tools,
-        secrets,
-        network_max_age_s,
-        strict,
-        isolation_optional,
-    })
-}
-
-/// Parses `isolation:`. Returns true if the result may be cached without a sandbox.
-fn isolation(reader: &mut Reader<'_>, node: &Node) -> bool {
-    match node.text().as_deref() {
-        Some("optional") => true,
-        Some("required") => false,
-        _ => {
-            reader.type_error(node, "`isolation`", "`required` or `optional`");
-            false
-        }
-    }
-}
-
-/// Checks that the patterns are relative paths that stay inside the workspace.
-fn check_patterns(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, patterns: &[String]) {
-    let place = fields.get(name).map_or(fields.place, |node| node.place);
-    for pattern in patterns {
-        let path = pattern.strip_prefix(['!', '?']).unwrap_or(pattern);
-        let leaves = path.split('/').any(|part| part == "..");
-        if path.is_empty() || path.starts_with('/') || leaves {
-            let message = format!("pattern `{pattern}` in `{name}` points outside the workspace");
-            reader.error_with_hint(place, message, "use a path relative to the workspace");
-        }
-        if name == "inputs" && pattern.starts_with('?') {
-            let message =
-                format!("invalid input `{pattern}`: only `outputs` can be marked optional");
-            reader.error_with_hint(
-                place,
-                message,
-                "remove the `?`; a missing input is not an error",
-            );
-        }
-    }
-}
-
-fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
-    if let Kind::Scalar { value: Value::Bool(used), .. } = node.kind {
-        return used.then_some(NETWORK_MAX_AGE_S);
-    }
-    let fields = reader.fields(node, "`network`", &["max-age"], &[])?;
-    let age = fields.get("max-age")?;
-    let seconds = age.text().as_deref().and_then(parse_duration_s).filter(|&seconds| seconds > 0);
-    if seconds.is_none() {
-        reader.error(age.place, "`max-age` must be a duration, such as `30m`, `24h` or `7d`");
-    }
-    seconds
-}
-
-/// Checks that every cached step is a `run` step and declares the secrets that it can read. Call
-/// this after applying the overlay, which can enable caching.
-pub(crate) fn check_cached_steps(
-    reader: &mut Reader<'_>,
-    pipeline_secrets: &BTreeSet<String>,
-    jobs: &[ParsedJob],
-) {
-    for job in jobs {
-        for step in &job.steps {
-            let Some(cache) = &step.spec.cache else { continue };
-            if !matches!(step.spec.kind, StepKind::Run { .. }) {
-                let message = "`cache` can only be set on a `run` step, not on a `uses` step";
-                reader.error(step.place, message);
-            }
-            let named: BTreeSet<String> =
-                cache.secrets.iter().map(|name| fold_case(name)).collect();
-            let used = step.secrets.iter().chain(&job.env_secrets).chain(pipeline_secrets);
-            let missing: BTreeSet<&str> =
-                used.filter(|name| !named.contains(&fold_case(name))).map(String::as_str).collect();
-            if !missing.is_empty() {
-                reader.error_with_hint(
-                    step.place,
-                    format!(
-                        "this cached step can read undeclared secrets: {}",
-                        list(missing.into_iter())
-                    ),
-                    "list the secrets in `cache.secrets`, or remove them from the step's \
-                     environment",
-                );
-            }
-        }
-    }
-}
-
 /// Applies the overlay's section for `file`, and ignores the sections for other files.
 pub(crate) fn apply_overlay(
     reader: &mut Reader<'_>,
@@ -392,7 +263,7 @@ pub(crate) fn apply_overlay(
         let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
         if !is_same_file(&name, file) {
             // Top-level keys that start with `x-` conventionally hold YAML anchors.
-            if !is_yaml(&name) && !name.starts_with("x-") {
+            if !is_workflow_name(&name) && !name.starts_with("x-") {
                 reader.warning(
                     key.place,
                     format!("`{name}` is not a workflow file, so this section is ignored"),
@@ -402,12 +273,12 @@ pub(crate) fn apply_overlay(
             continue;
         }
         let known = [JOB_KEYS, &["jobs"]].concat();
-        let fields = reader.fields(section, "the overlay", &known, STEP_KEYS);
+        let fields = reader.fields(section, "the overlay", &known, RESERVED_KEYS);
         let Some(fields) = fields else { continue };
         if let Some(node) = fields.get("jobs") {
             let positions = jobs.iter().map(|it| fold_case(&it.job.key)).zip(0..).collect();
             for (key, section) in reader.mapping(node, "`jobs`").unwrap_or(&[]) {
-                overlay_job(reader, key, section, jobs, &positions);
+                overlay_job(reader, file, key, section, jobs, &positions);
             }
         }
         apply_pipeline_fields(reader, &fields, pipeline, jobs);
@@ -426,15 +297,23 @@ pub(crate) fn check_sections(
         Some(overlay).filter(|it| !it.is_null()).and_then(|it| reader.mapping(it, "the overlay"));
     for (key, _) in sections.unwrap_or_default() {
         let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
-        if is_yaml(&name) && !files.iter().any(|file| is_same_file(&name, file)) && !exists(&name) {
-            let hint =
-                reader.did_you_mean(&name, files).unwrap_or_else(|| SECTIONS_HINT.to_owned());
-            reader.warning(
-                key.place,
-                format!("workflow `{name}` not found, so this section is ignored"),
-                hint,
-            );
+        let is_known = files.iter().any(|file| is_same_file(&name, file));
+        if !is_workflow_name(&name) || is_known || exists(&name) {
+            continue;
         }
+        // Only a run can tell which workflows are called by a workflow of another repository.
+        let repository = repository_of(&name);
+        let (message, hint) = match repository {
+            Some(_) if files.iter().any(|file| repository_of(file) == repository) => (
+                format!("no workflow of this repository calls `{name}`"),
+                "this section applies only if a workflow of another repository calls that file",
+            ),
+            _ => {
+                (format!("workflow `{name}` not found, so this section is ignored"), SECTIONS_HINT)
+            }
+        };
+        let suggestion = reader.did_you_mean(&name, files);
+        reader.warning(key.place, message, suggestion.as_deref().unwrap_or(hint));
     }
 }
 
@@ -442,15 +321,32 @@ const SECTIONS_HINT: &str =
     "the overlay's top-level keys are workflow paths, such as `.github/workflows/ci.yml:`";
 
 /// Whether the overlay key `name` refers to `file`. Overlay keys are relative to the repository,
-/// whereas `file` may be a longer path to the same file.
+/// whereas `file` may be a longer path to the same file. The key for a workflow of another
+/// repository is `OWNER/REPO/PATH@REF`, or `OWNER/REPO/PATH` for any ref.
 fn is_same_file(name: &str, file: &str) -> bool {
-    let plain = |path: &str| path.trim_start_matches("./").to_owned();
-    let (name, file) = (plain(name), plain(file));
-    file == name || file.strip_suffix(&name).is_some_and(|before| before.ends_with('/'))
+    let (name, file) = (name.trim_start_matches("./"), file.trim_start_matches("./"));
+    file == name
+        || file.strip_suffix(name).is_some_and(|before| before.ends_with('/'))
+        || !is_yaml(file) && is_yaml(name) && without_ref(file) == name
+}
+
+fn without_ref(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(path, _)| path)
+}
+
+fn is_workflow_name(name: &str) -> bool {
+    is_yaml(name) || is_yaml(without_ref(name))
+}
+
+/// The part of a name before a directory such as `.github`. For a workflow of another repository,
+/// this is `OWNER/REPO`.
+fn repository_of(name: &str) -> Option<&str> {
+    name.split_once("/.").map(|(repository, _)| repository).filter(|it| it.contains('/'))
 }
 
 fn overlay_job(
     reader: &mut Reader<'_>,
+    file: &str,
     key: &Node,
     section: &Node,
     jobs: &mut [ParsedJob],
@@ -466,30 +362,44 @@ fn overlay_job(
         return;
     };
     let known = [JOB_KEYS, &["release", "steps"]].concat();
-    let fields = reader.fields(section, "an overlay job", &known, STEP_KEYS);
+    let fields = reader.fields(section, "an overlay job", &known, RESERVED_KEYS);
     let Some(fields) = fields else { return };
     apply_job_fields(reader, &fields, job);
     let Some(steps) = fields.get("steps") else { return };
-    for (key, section) in reader.mapping(steps, "`steps`").unwrap_or(&[]) {
-        let Some(selector) = reader.non_empty_literal(key, "the step id or name") else { continue };
-        match select(&job.steps, &selector).as_slice() {
-            [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
+    if let Some(call) = &job.job.call {
+        let called = workflow_call::resolve(file, &call.workflow.value).unwrap_or_default();
+        reader.error_with_hint(
+            fields.key_place("steps").unwrap_or(steps.place),
+            format!("job `{name}` calls a workflow and has no steps of its own"),
+            format!("select the called workflow's steps in a top-level section `{called}:`"),
+        );
+        return;
+    }
+    overlay_steps(reader, steps, job);
+}
+
+fn overlay_steps(reader: &mut Reader<'_>, node: &Node, job: &mut ParsedJob) {
+    let (name, steps) = (&job.job.key, StepSelector::new(&job.steps));
+    for (key, section) in reader.mapping(node, "`steps`").unwrap_or(&[]) {
+        // An expression in a selector is not evaluated. It matches the same text in a step's name.
+        let selector = key.text().unwrap_or_default();
+        match steps.select(&selector).as_slice() {
+            [at] => apply_to_step(reader, section, &mut job.steps[*at]),
             [] => {
                 let message = format!("no step of job `{name}` has the id or name `{selector}`");
-                let names =
-                    job.steps.iter().filter_map(|step| Some(&step.spec.name.as_ref()?.value));
-                let hint = reader.did_you_mean(&selector, names);
-                let hint = hint.as_deref().unwrap_or("give the step an `id` or a `name`");
+                let hint = reader.did_you_mean(&selector, steps.names());
+                let hint = hint.as_deref().unwrap_or(
+                    "select an unnamed step as `Run ` followed by the first line of its script",
+                );
                 reader.error_with_hint(key.place, message, hint);
             }
             several => {
-                let lines: Vec<String> =
-                    several.iter().map(|&at| job.steps[at].place.line.to_string()).collect();
+                let steps = several.iter().take(AMBIGUOUS_STEPS_LISTED_MAX).map(|&at| {
+                    let step = &job.steps[at];
+                    format!("`{}` (line {})", step.spec.id, step.place.line)
+                });
                 let message = format!("several steps of job `{name}` are named `{selector}`");
-                let hint = format!(
-                    "select the step by a unique `id`; the steps are on lines {}",
-                    lines.join(", ")
-                );
+                let hint = format!("select a step by its id: {}", Vec::from_iter(steps).join(", "));
                 reader.error_with_hint(key.place, message, hint);
             }
         }

@@ -27,9 +27,117 @@ fn caches_are_read_in_both_forms() {
             network_max_age_s: Some(7 * 86_400),
             strict: true,
             isolation_optional: true,
+            ..CacheSpec::default()
         })
     );
     assert_eq!(step("{network: true}").unwrap().network_max_age_s, Some(86_400));
+    let whole = CacheSpec::whole_workspace;
+    assert_eq!(step("{network: false}"), Some(CacheSpec { blocks_network: true, ..whole() }));
+    assert_eq!(step("{tools: gcc}"), Some(CacheSpec { tools: vec!["gcc".into()], ..whole() }));
+    let ignore = ["logs/**", "~/.cache", "/tmp/*.{a,b}", "BUILD_*"].map(String::from).to_vec();
+    assert_eq!(step(&format!("{{ignore: {ignore:?}}}")), Some(CacheSpec { ignore, ..whole() }));
+    assert_eq!(step("{outputs: [a]}"), step("{inputs: ['**'], outputs: [a]}"));
+}
+
+#[test]
+fn invalid_ignore_entries_are_reported() {
+    let long = "a".repeat(1_000);
+    for (entries, wanted) in [
+        ("''", "must not be empty"),
+        ("a/../b", "`..` is not allowed"),
+        ("'~/'", "names no file"),
+        ("/", "names no file"),
+        ("'!a'", "`!` is not supported"),
+        ("'a[b'", "unclosed character class"),
+        (&format!("a{long}"), "over 1000 characters"),
+        (&[long.as_str(); 5].join(","), "5000 bytes, the limit is 4096"),
+    ] {
+        let text = format!(
+            "on: push\nx-steading: {{cache: {{ignore: [{entries}]}}}}\njobs: {{a: {{runs-on: x, steps: []}}}}"
+        );
+        let errors = parse("ci.yml", text.as_bytes(), None).unwrap_err();
+        assert!(errors[0].message.contains(wanted), "{entries}: {}", errors[0]);
+    }
+}
+
+#[test]
+fn a_secret_that_prevents_caching_produces_a_warning() {
+    for (job, wanted) in [
+        (
+            "steps: [{run: 'x ${{ secrets.T }}', x-steading: {cache: true}}]",
+            &["this step is not cached, because it receives a secret"][..],
+        ),
+        (
+            "env: {T: '${{ github.token }}'}, x-steading: {cache: true}, steps: [run: x]",
+            &["job `a` is not cached, because all its steps receive a secret"],
+        ),
+        ("x-steading: {cache: true}, steps: [run: 'x ${{ secrets.T }}']", &[]),
+    ] {
+        let text = format!("on: push\njobs: {{a: {{runs-on: x, {job}}}}}");
+        let warnings = parse("ci.yml", text.as_bytes(), None).unwrap().warnings;
+        assert_eq!(Vec::from_iter(warnings.iter().map(|it| it.message.as_str())), wanted);
+    }
+}
+
+#[test]
+fn the_overlay_selects_steps_by_their_displayed_names() {
+    let text = "on: push
+jobs:
+  a:
+    runs-on: x
+    steps:
+      - run: |
+          go test -v ./...
+          echo done
+      - run: make ${{ github.job }}
+      - {name: 'Check ${{ github.job }}', run: x}
+      - run: lint
+      - {name: Run lint, run: x}
+";
+    let overlay = "ci.yml:
+  jobs:
+    a:
+      steps:
+        Run go test -v ./...: {cache: true}
+        Run make ${{ github.job }}: {cache: true}
+        Check ${{ github.job }}: {cache: true}
+        Run lint: {cache: true}
+";
+    let parsed = parse("ci.yml", text.as_bytes(), Some(overlay.as_bytes())).unwrap();
+    let cached = parsed.pipeline.jobs[0].steps.iter().map(|step| step.cache.is_some());
+    assert_eq!(Vec::from_iter(cached), [true, true, true, false, true]);
+}
+
+#[test]
+fn the_overlay_selects_steps_of_another_repositorys_workflow() {
+    const REMOTE: &str = "o/r/.github/workflows/ci.yml@v1";
+    let text = format!("on: push\njobs: {{call: {{uses: {REMOTE}}}}}");
+    let remote = "on: workflow_call\njobs: {a: {runs-on: x, steps: [run: make]}}";
+    let called = [(REMOTE.to_owned(), remote.to_owned())].into();
+    let apply = |overlay: &str| {
+        let file = ".github/workflows/ci.yml";
+        crate::parse_with(file, text.as_bytes(), Some(overlay.as_bytes()), &called)
+    };
+    for (section, selects) in [
+        (REMOTE, true),
+        ("o/r/.github/workflows/ci.yml", true),
+        ("o/r/.github/workflows/ci.yml@v2", false),
+        ("o/r/.github/workflows/other.yml", false),
+        ("x/y/.github/workflows/ci.yml", false),
+    ] {
+        let overlay =
+            format!("{section}: {{jobs: {{a: {{steps: {{Run make: {{cache: true}}}}}}}}}}");
+        let parsed = apply(&overlay).unwrap();
+        assert!(parsed.warnings.iter().all(|it| it.file != ".steading/overlay.yml"), "{section}");
+        assert_eq!(parsed.pipeline.all_jobs()[1].steps[0].cache.is_some(), selects, "{section}");
+        let warnings = crate::check_overlay(overlay.as_bytes(), &[REMOTE.to_owned()], &|_| false);
+        assert_eq!(warnings.unwrap().is_empty(), selects, "{section}");
+    }
+    let errors =
+        apply(&format!("{REMOTE}: {{jobs: {{a: {{steps: {{Run mak: {{}}}}}}}}}}")).unwrap_err();
+    assert!(errors[0].to_string().ends_with("(did you mean `Run make`?)"), "{}", errors[0]);
+    let errors = apply(".github/workflows/ci.yml: {jobs: {call: {steps: {}}}}").unwrap_err();
+    assert!(errors[0].to_string().ends_with(&format!("section `{REMOTE}:`)")), "{}", errors[0]);
 }
 
 #[test]
@@ -40,16 +148,8 @@ fn invalid_cache_settings_are_reported() {
             "ci.yml:5:43: unknown key `output` in `cache` (did you mean `outputs`?)",
         ),
         (
-            "{run: x, x-steading: {cache: {outputs: [a]}}}",
-            "ci.yml:5:42: `cache` has `outputs` but no `inputs` (set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the whole workspace)",
-        ),
-        (
             "{run: x, x-steading: {cache: {inputs: [../a]}}}",
             "ci.yml:5:51: pattern `../a` in `inputs` points outside the workspace (use a path relative to the workspace)",
-        ),
-        (
-            "{run: x, x-steading: {cache: {tools: [gcc]}}}",
-            "ci.yml:5:50: tool `gcc` must be an absolute path, `nvm`, `pyenv` or `rustup`",
         ),
         (
             "{run: x, x-steading: {cache: {network: {max-age: 7}}}}",
@@ -58,10 +158,6 @@ fn invalid_cache_settings_are_reported() {
         (
             "{uses: actions/checkout@v4, x-steading: {cache: true}}",
             "ci.yml:5:13: `cache` can only be set on a `run` step, not on a `uses` step",
-        ),
-        (
-            "{run: 'echo ${{ secrets.TOKEN }}', x-steading: {cache: true}}",
-            "ci.yml:5:13: this cached step can read undeclared secrets: `TOKEN` (list the secrets in `cache.secrets`, or remove them from the step's environment)",
         ),
     ] {
         check(&format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps: [{step}]\n"), wanted);
@@ -109,10 +205,13 @@ other.yml: {jobs: {zzz: {}}}
     assert_eq!(job.priority, Some(3));
     for (section, wanted) in [
         ("jobs: {b: {}}", "2:16: job `b` not found in the workflow"),
-        ("jobs: {a: {cache: true}}", "2:20: `cache` can only be set on a step"),
+        (
+            "jobs: {a: {cache: {inputs: [a]}}}",
+            "2:28: `cache.inputs` can only be set on a step (the `cache` of a job or a workflow accepts `ignore`, `env` and `network`)",
+        ),
         (
             "jobs: {a: {steps: {x: {cache: true}}}}",
-            "2:28: no step of job `a` has the id or name `x` (give the step an `id` or a `name`)",
+            "2:28: no step of job `a` has the id or name `x` (select an unnamed step as `Run ` followed by the first line of its script)",
         ),
         (
             "jobs: {a: {steps: {Two words: {cache: true}}}}",
@@ -124,7 +223,7 @@ other.yml: {jobs: {zzz: {}}}
         ),
         (
             "jobs: {a: {steps: {same: {cache: true}}}}",
-            "2:28: several steps of job `a` are named `same` (select the step by a unique `id`; the steps are on lines 8, 9)",
+            "2:28: several steps of job `a` are named `same` (select a step by its id: `__run_2` (line 8), `__run_3` (line 9))",
         ),
         (
             "jobs: {a: {steps: {one: {run: x}}}}",

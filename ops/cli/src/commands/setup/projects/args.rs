@@ -102,8 +102,9 @@ pub struct Settings {
     /// Whether trusted runs reuse step results that regular runs cached [initially: apart]
     ///
     /// See --trusted-ref for which runs are trusted. All other runs are regular runs, except
-    /// untrusted runs such as pull requests from forks. Only the results of steps that ran in the
-    /// sandbox are shared. Changing this setting does not affect results that are already cached.
+    /// untrusted runs such as pull requests from forks. Only the results of steps that used
+    /// neither the network nor a secret are shared. Changing this setting does not affect results
+    /// that are already cached.
     #[arg(long, value_name = "MODE")]
     pub own_results: Option<OwnResults>,
     /// Maximum number of concurrent jobs; 0 for no limit (admin only)

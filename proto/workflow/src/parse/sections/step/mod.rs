@@ -99,9 +99,8 @@ fn step(
     let errors = reader.errors.len();
     let fields = reader.fields(node, "a step", &known, &[])?;
     let has_key_errors = reader.errors.len() > errors;
-    let first = reader.references.len();
     let kind = kind(reader, &fields, has_key_errors, owner)?;
-    let mut spec = StepSpec {
+    let spec = StepSpec {
         id: fields.get("id").and_then(|node| id(reader, node, names)).unwrap_or_default(),
         name: fields.get("name").and_then(|node| reader.text(node, "`name`", texts)),
         condition: fields.get("if").and_then(|node| reader.condition(node, owner.conditions())),
@@ -116,11 +115,11 @@ fn step(
         line: node.place.line,
         ..StepSpec::new(kind)
     };
+    let mut step = ParsedStep::new(spec, node.place);
     if let Some(extension) = fields.get("x-steading") {
-        steading_settings::apply_to_step(reader, extension, &mut spec);
+        steading_settings::apply_to_step(reader, extension, &mut step);
     }
-    let secrets = lint::secrets(&reader.references[first..]);
-    Some(ParsedStep { secrets, ..ParsedStep::new(spec, node.place) })
+    Some(step)
 }
 
 /// Parses the `run` or `uses` part of a step. `explained` is true if an invalid key was already
