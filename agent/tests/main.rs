@@ -2,10 +2,9 @@
 //! alongside tests that use the CPU.
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails its test")]
 
-mod cached;
 mod fake_cas;
 mod runner;
-mod sandbox;
 mod session;
 mod step_builders;
+mod step_cache;
 mod supervisor;

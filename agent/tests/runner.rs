@@ -5,23 +5,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use steading_agent::cached::platform::{Platform, memo_dir};
 use steading_agent::exec::supervisor::{Supervisor, boottime_ms};
 use steading_agent::logs::JobLogs;
 use steading_agent::runner::{
     CacheHost, ContainerSetup, Host, JobEnd, MachineExecutor, Signals, run,
 };
-use steading_agent::sandbox::{Support, support};
+use steading_agent::step_cache::{Claims, DigestMemo, Scopes};
 use steading_agent::{
     ActionLibrary, ActionSettings, Cluster, CoordinatorClient, JobContainers, RuntimeApi, Workspace,
 };
-use steading_capabilities::skip;
 use steading_cas::client::actions::Actions;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
 use steading_model::{Conclusion, FailureClass};
 use steading_proto::v1;
-use steading_workflow::job::{CacheSpec, DIALECT, JobSpec, StepKind, StepSpec};
+use steading_workflow::job::{DIALECT, JobSpec, StepKind, StepSpec};
 use tempfile::TempDir;
 
 use crate::step_builders::{layer, run_step, text, uses};
@@ -74,7 +72,7 @@ async fn environment_comes_in_layers_and_from_earlier_steps() {
     let ended = job.check("success success success").await;
     assert_eq!(ended.log(0), "1 2 1-c\n");
     assert_eq!(ended.log(1), "step 1 from file 1-c\n/added\n");
-    let workspace = ended.dir.path().join("slot/work/workspace/workspace").canonicalize().unwrap();
+    let workspace = ended.workspace.canonicalize().unwrap();
     assert_eq!(ended.log(2), format!("1\no/r Linux true\n{}\n", workspace.display()));
 }
 
@@ -314,91 +312,77 @@ async fn hash_files_and_event_payload_are_available() {
     assert!(log.ends_with("{\"number\":7}"), "{log}");
 }
 
-#[tokio::test]
-async fn a_hit_and_an_execution_cannot_be_told_apart() {
-    let dir = tempfile::tempdir().unwrap();
-    let program = [env!("CARGO_BIN_EXE_steading-agent").to_owned()];
-    if let Support::Missing(why) = support(&program, dir.path()) {
-        skip("namespaces", why);
-        return;
-    }
-    let mut seen = Vec::new();
-    for want_cached in [false, true] {
-        let mut cached = run_step(
-            "cat in.txt > out.txt; echo \"::warning file=in.txt::look\"; echo K=V >> $GITHUB_ENV\n\
-             echo o=made >> $GITHUB_OUTPUT; echo '# sum' >> $GITHUB_STEP_SUMMARY; echo said",
-        );
-        cached.cache = Some(CacheSpec {
-            inputs: vec!["in.txt".into()],
-            outputs: vec!["out.txt".into()],
-            ..CacheSpec::default()
-        });
-        let mut job = job(vec![
-            run_step("echo data > in.txt"),
-            cached,
-            when("steps.s1.outputs.o == 'made'", "cat out.txt; echo $K"),
-        ]);
-        job.home = Some(dir.path().to_owned());
-        let ended = job.check("success success success").await;
-        assert_eq!(ended.end.result.steps[1].cached, want_cached, "{}", ended.log(1));
-        assert_eq!(ended.end.counts.cacheable_executed, u32::from(!want_cached));
-        assert_eq!(ended.log(2), "data\nV\n");
-        let result = &ended.end.result;
-        seen.push((ended.log(1), result.annotations.clone(), result.summary.clone()));
-    }
-    assert_eq!(seen[0], seen[1]);
-    assert_eq!(seen[0].0, "##[warning]look\nsaid\n");
+/// The state that an agent keeps between jobs.
+pub(crate) struct Agent {
+    pub(crate) dir: Arc<TempDir>,
+    pub(crate) store: Store,
+    pub(crate) blobs: Blobs,
+    pub(crate) claims: Option<Claims>,
+    actions: Actions,
+    memo: Arc<DigestMemo>,
 }
 
-struct Job {
+impl Agent {
+    pub(crate) fn new() -> Self {
+        let dir = Arc::new(tempfile::tempdir().unwrap());
+        let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+        let store = Store::open(&dir.path().join("cas"), options).unwrap();
+        let actions = Actions::Local(ActionCache::open(&store).unwrap());
+        let blobs = Blobs::Local(store.clone());
+        Self { dir, store, blobs, claims: None, actions, memo: DigestMemo::new(None).into() }
+    }
+
+    /// Returns the directory of the agent's only slot.
+    pub(crate) fn slot(&self) -> PathBuf {
+        self.dir.path().join("slot")
+    }
+}
+
+pub(crate) struct Job {
     spec: JobSpec,
     secrets: BTreeMap<String, String>,
+    pub(crate) signals: Signals,
     /// Cancels the job as soon as this file exists.
-    cancel_when: Option<&'static str>,
+    pub(crate) cancel_when: Option<&'static str>,
     /// Lets the lease expire for the given duration as soon as this file exists.
     frozen_when: Option<(&'static str, Duration)>,
-    /// The directory of the blob store and the action cache. Defaults to a new temporary directory.
-    home: Option<PathBuf>,
 }
 
-struct Ended {
-    end: JobEnd,
+pub(crate) struct Ended {
+    pub(crate) end: JobEnd,
+    pub(crate) workspace: PathBuf,
     logs: JobLogs,
-    dir: TempDir,
+    _agent_dir: Arc<TempDir>,
     /// The progress reports sent while the job ran.
     progress: Vec<String>,
 }
 
 impl Ended {
-    fn log(&self, stream: u32) -> String {
+    pub(crate) fn log(&self, stream: u32) -> String {
         std::fs::read_to_string(self.logs.path(stream)).unwrap_or_default()
     }
 }
 
 impl Job {
-    /// Runs the job, and asserts that its steps have the space-separated `outcomes`.
-    async fn check(mut self, outcomes: &str) -> Ended {
-        let dir = tempfile::tempdir().unwrap();
-        let home = self.home.clone().unwrap_or_else(|| dir.path().to_owned());
-        let store =
-            Store::open(&home.join("cas"), StoreOptions { bytes_max: 1 << 30, durable: false })
-                .unwrap();
-        self.spec.source = source(&store, dir.path().join("source"));
-        // Jobs that share a store must also have the same workspace path.
-        let slot = home.join("slot");
+    /// Runs the job on a new agent, and asserts that its steps have the space-separated `outcomes`.
+    async fn check(self, outcomes: &str) -> Ended {
+        self.check_on(&Agent::new(), outcomes).await
+    }
+
+    /// Runs the job on `agent`, and asserts that its steps have the space-separated `outcomes`.
+    pub(crate) async fn check_on(mut self, agent: &Agent, outcomes: &str) -> Ended {
+        let dir = tempfile::tempdir_in(agent.dir.path()).unwrap().keep();
+        self.spec.source = source(&agent.store, dir.join("source"));
+        let slot = agent.slot();
         let workspace = Workspace::create(slot.clone(), None).unwrap();
-        let logs = JobLogs::new(dir.path().join("logs"));
+        let logs = JobLogs::new(dir.join("logs"));
         let program = [env!("CARGO_BIN_EXE_steading-agent").to_owned()];
         let mut supervisor = Supervisor::start(&program, &[], &Default::default()).unwrap();
         let lease = supervisor.lease();
         let channel = tonic::transport::Endpoint::from_static("http://[::1]:1").connect_lazy();
-        let actions = Actions::Local(ActionCache::open(&store).unwrap());
-        let blobs = Blobs::Local(store);
-        let path = ("PATH".to_owned(), "/usr/bin:/bin".to_owned());
-        let platform = Arc::new(Platform::new(memo_dir(&home), BTreeMap::from([path])));
-        let library = ActionLibrary::new(ActionSettings::default(), dir.path());
+        let library = ActionLibrary::new(ActionSettings::default(), &dir);
         let agents = CoordinatorClient::new(Cluster::single(channel));
-        let results = RuntimeApi::new(agents.clone(), dir.path().to_owned());
+        let results = RuntimeApi::new(agents.clone(), dir.clone());
         let guard = Default::default();
         let host = Host {
             guard: &guard,
@@ -413,26 +397,28 @@ impl Job {
                 has_bash: true,
                 network: Default::default(),
             },
-            blobs: &blobs,
+            blobs: &agent.blobs,
             agents,
             lease: v1::Lease::default(),
             runner: runner_context(&workspace),
             library: &library,
             runtime_api: &results,
             cache: CacheHost {
-                actions: &actions,
-                claims: None,
-                platform: &platform,
+                actions: &agent.actions,
+                claims: agent.claims.clone(),
+                memo: &agent.memo,
                 program: &program,
-                scratch: dir.path().join("scratch"),
+                scratch: dir.join("scratch"),
                 agent: "agent",
-                scopes: steading_agent::cached::Scopes::default(),
-                isolation_warned: false,
+                scopes: Scopes::default(),
+                tool_scope: None,
+                source: self.spec.source.clone(),
+                verify_rate: 0.0,
                 write_behind: None,
                 cache_proxy: None,
             },
         };
-        let (signals, told) = (Signals::default(), Mutex::new(Vec::new()));
+        let (signals, told) = (self.signals.clone(), Mutex::new(Vec::new()));
         let progress = |step: v1::StepProgress| told.lock().unwrap().push(format!("{step:?}"));
         let work = run(&self.spec, &self.secrets, &workspace, host, &logs, &signals, &progress);
         let wish = async {
@@ -456,13 +442,14 @@ impl Job {
         let seen: Vec<&str> = end.result.steps.iter().map(|step| step.outcome.as_str()).collect();
         let seen = seen.join(" ");
         let progress = told.into_inner().unwrap();
-        let ended = Ended { end, logs, dir, progress };
-        assert_eq!(seen, outcomes, "{:#?}\n{}", ended.end.result, ended.log(0));
+        let _agent_dir = Arc::clone(&agent.dir);
+        let ended = Ended { end, workspace: workspace.dir(), logs, _agent_dir, progress };
+        assert_eq!(seen, outcomes, "{:#?}\n{}{}", ended.end.result, ended.log(0), ended.log(1));
         ended
     }
 }
 
-fn job(steps: Vec<StepSpec>) -> Job {
+pub(crate) fn job(steps: Vec<StepSpec>) -> Job {
     let steps = steps.into_iter().enumerate();
     let steps = steps.map(|(index, step)| StepSpec { id: format!("s{index}"), ..step }).collect();
     let contexts = serde_json::json!({
@@ -486,7 +473,13 @@ fn job(steps: Vec<StepSpec>) -> Job {
         memory_mib: 0,
         ..JobSpec::default()
     };
-    Job { spec, secrets: BTreeMap::new(), cancel_when: None, frozen_when: None, home: None }
+    Job {
+        spec,
+        secrets: BTreeMap::new(),
+        signals: Signals::default(),
+        cancel_when: None,
+        frozen_when: None,
+    }
 }
 
 fn when(condition: &str, script: &str) -> StepSpec {

@@ -8,7 +8,9 @@ use super::{Machine, RunResult};
 pub enum Then {
     /// The change may invalidate the cache. A third run, with no further change, must be fully
     /// cached.
-    Right,
+    MayMiss,
+    /// The steps may or may not be cached.
+    Unspecified,
     /// The change is irrelevant, so every cacheable step must be a hit.
     Hit,
     /// The steps must not be cached, so there must be no hits.
@@ -30,33 +32,34 @@ pub struct CacheScenario<'a> {
 impl Machine {
     /// Runs the scenario's workflow before and after its `between` script. Asserts that each run's
     /// output and exit code are the same as in an uncached run.
-    pub fn run_scenario(&self, story: &CacheScenario<'_>) {
+    pub fn run_scenario(&self, scenario: &CacheScenario<'_>) {
         self.sh("echo x > src/in.txt");
-        self.sh(story.before);
-        self.compare("the first run", story);
-        self.sh(story.between);
-        let second = self.compare("the second run", story);
-        match story.then {
-            Then::Right => {
-                let third = self.compare("the third run, after no change", story);
+        self.sh(scenario.before);
+        self.compare("the first run", scenario);
+        self.sh(scenario.between);
+        let second = self.compare("the second run", scenario);
+        match scenario.then {
+            Then::MayMiss => {
+                let third = self.compare("the third run, after no change", scenario);
                 assert!(third.executed == 0 && third.hit > 0, "no hit: {}", third.log);
             }
             Then::Hit => {
                 assert!(second.executed == 0 && second.hit > 0, "no hit: {}", second.log);
             }
-            Then::NeverCached => assert_eq!(second.hit, 0, "it was kept: {}", second.log),
+            Then::Unspecified => (),
+            Then::NeverCached => assert_eq!(second.hit, 0, "unexpected hit: {}", second.log),
         }
     }
 
-    fn compare(&self, when: &str, story: &CacheScenario<'_>) -> RunResult {
-        let pipeline = pipeline(story.steps);
+    fn compare(&self, when: &str, scenario: &CacheScenario<'_>) -> RunResult {
+        let pipeline = pipeline(scenario.steps);
         let cached = self.run("cached", &pipeline);
         let plain = self.run("plain", &without_cache(&pipeline));
-        assert!(!plain.step_output.is_empty(), "{when} says nothing: {}", plain.log);
+        assert!(!plain.step_output.is_empty(), "{when} prints nothing: {}", plain.log);
         assert_eq!(
             (cached.code, &cached.step_output),
             (plain.code, &plain.step_output),
-            "{when} says on the left what it does not say without a cache\n{}\n{}",
+            "{when} (left) differs from an uncached run (right)\n{}\n{}",
             cached.log,
             plain.log
         );

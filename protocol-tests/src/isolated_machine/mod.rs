@@ -1,9 +1,8 @@
 //! A private system image for a test, built from bind mounts.
 //!
-//! The test's thread and its child processes get their own `/usr`, `/etc`, `/opt`, `/srv` and
-//! package database. A test can therefore modify the system without affecting other tests, and is
-//! not affected by packages installed on the host meanwhile. The private `/usr` is small, so an
-//! agent scans it quickly.
+//! The test's thread and its child processes get their own `/usr`, `/etc`, `/opt` and `/srv`, so a
+//! test can modify the system without affecting other tests. The private `/usr` has only a few
+//! programs, which makes it quick to copy.
 
 mod cache_scenario;
 
@@ -29,8 +28,8 @@ const USR: &str = include_str!("usr.sh");
 static LISTS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// The private directories, as pairs of a name in the test's directory and a mount point.
-const PRIVATE_DIRS: [(&str, &str); 5] =
-    [("dpkg", "/var/lib/dpkg"), ("etc", "/etc"), ("opt", "/opt"), ("srv", "/srv"), ("usr", "/usr")];
+const PRIVATE_DIRS: [(&str, &str); 4] =
+    [("etc", "/etc"), ("opt", "/opt"), ("srv", "/srv"), ("usr", "/usr")];
 
 /// Script, run as root, that fills the private directories with files from the host.
 const POPULATE_SCRIPT: &str = "tar -c -C / --exclude='python3*/test' --exclude=__pycache__ --exclude='config-*' --exclude=idlelib \
@@ -38,7 +37,6 @@ const POPULATE_SCRIPT: &str = "tar -c -C / --exclude='python3*/test' --exclude=_
 for it in bin lib lib64 sbin share; do mkdir -p usr/$it usr/local/$it; done
 rm list
 cp -a /etc/. etc/
-printf 'Package: base\\nStatus: install ok installed\\nVersion: 1.0\\n' > dpkg/status
 chmod 755 . && mkdir src home";
 
 /// Script that starts each run. See [`Machine::start`].

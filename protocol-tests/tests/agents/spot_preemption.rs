@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use steading_capabilities::skip;
 use steading_protocol_tests::mock_gce_metadata::MockMetadataServer;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{Process, wait_for, wait_for_lines};
@@ -208,11 +207,8 @@ fn print_lost_work(summary: &str) {
     let summary: Value = serde_json::from_str(summary).expect("a summary");
     let cacheable = &summary["cacheable"];
     println!("of the last attempts' cached steps: {cacheable}");
-    let scratch = tempfile::tempdir().expect("make a folder");
-    let program = [STEAD.to_owned()];
-    if !steading_agent::sandbox::support(&program, scratch.path()).is_enforced() {
-        // Results that were produced without a sandbox are not shared with other agents.
-        return skip("namespaces", "whether completed steps were lost, without a sandbox");
+    if !crate::cache::farm_wide::can_cache_steps() {
+        return;
     }
     assert_eq!(cacheable["hit"], JOBS, "the last attempt executed what an earlier one had");
     assert_eq!(cacheable["executed"], 0);

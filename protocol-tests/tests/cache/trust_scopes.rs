@@ -30,18 +30,17 @@ jobs:
 const MAIN: [&str; 2] = ["--ref", "main"];
 
 #[test]
-fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_quarantine() {
+fn main_reuses_results_of_its_pull_request_but_not_of_a_fork_or_a_quarantined_agent() {
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "only root can run untrusted jobs beside other jobs");
+    }
+    if !super::farm_wide::can_cache_steps() {
+        return;
     }
     let team = Team::start();
     let agent = team.agent("a");
     let as_main = |more: &[&str]| team.submit(&[&MAIN, more].concat());
-    if as_main(&["--trust", "foreign"]) == 0
-        && team.stead(&["logs", "1"]).contains("cannot isolate steps")
-    {
-        return skip("namespaces", "steps are not isolated here, and no result is kept");
-    }
+    assert_eq!(as_main(&["--trust", "foreign"]), 0);
     assert_eq!(as_main(&["--trust", "foreign"]), 2, "a fork finds its own");
     assert_eq!(team.submit(&["--ref", "feature"]), 0, "a branch finds nothing of it");
     assert_eq!(team.submit(&["--ref", "feature"]), 2);

@@ -14,7 +14,6 @@ use serde_json::Value;
 use steading_proto::tls::{Identity, channel};
 use steading_proto::v1;
 use steading_proto::v1::join_client::JoinClient;
-use steading_protocol_tests::isolated_machine::Machine;
 use steading_protocol_tests::job_workloads::run_states;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::{Farm, Process, poll_until, wait_for, wait_for_lines};
@@ -59,10 +58,7 @@ jobs:
 
 #[test]
 fn backup_under_load_restores_every_run_but_no_old_identity() {
-    // Use an isolated machine, because software installed on the host during the test would change
-    // the cache keys.
-    let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    let mut old = Cluster::start(machine.stead(), COORDINATORS, AGENTS, 3);
+    let mut old = Cluster::start(STEAD, COORDINATORS, AGENTS, 3);
     let earlier = old.status()["cluster_id"].as_str().expect("a name").to_owned();
     let long = submit_long(&old);
     let load = Load::default();
@@ -88,7 +84,7 @@ fn backup_under_load_restores_every_run_but_no_old_identity() {
     // Lose everything except the object store, one agent's data directory and the backup.
     (0..COORDINATORS).for_each(|coordinator| old.kill_9(coordinator));
     old.agents().drain(..).for_each(Process::kill_9);
-    let farm = Farm::new(machine.stead());
+    let farm = Farm::new(STEAD);
     farm.share_directory(old.farm().dir());
     let origin = old.farm().dir().join("origin");
     let keys = format!("{}.keys", file.display());
@@ -155,8 +151,7 @@ fn backup_under_load_restores_every_run_but_no_old_identity() {
 
 #[test]
 fn runbook_recovers_a_farm_from_one_surviving_coordinator() {
-    let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    let mut farm = Cluster::start(machine.stead(), COORDINATORS, 1, 3);
+    let mut farm = Cluster::start(STEAD, COORDINATORS, 1, 3);
     let long = submit_long(&farm);
     let done = project(&farm, "done", "once\n");
     assert_eq!(submit_and_wait(&farm, &done), (CACHED, 0));

@@ -10,6 +10,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("steading-base", &[]),
     ("steading-capabilities", &[]),
     ("steading-model", &[]),
+    ("steading-observe", &[]),
     ("steading-core", &["steading-model"]),
     ("steading-raft", &["steading-core", "steading-proto", "steading-model", "steading-base"]),
     ("steading-workflow", &["steading-model"]),
@@ -31,7 +32,14 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     (
         "steading-agent",
-        &["steading-workflow", "steading-cas", "steading-proto", "steading-model", "steading-base"],
+        &[
+            "steading-observe",
+            "steading-workflow",
+            "steading-cas",
+            "steading-proto",
+            "steading-model",
+            "steading-base",
+        ],
     ),
     ("stead", ANY),
     ("steading-sim", &["steading-coordinator", "steading-raft", "steading-core", "steading-model"]),

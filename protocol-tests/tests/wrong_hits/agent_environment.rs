@@ -1,12 +1,12 @@
-//! Tests that a cached step cannot observe how its agent was started. The agent's limits, signal
-//! dispositions and environment are not part of the cache key.
+//! Tests that the way an agent was started causes no wrong hit. Each of the agent's limits, signal
+//! dispositions and variables must either not reach the step or be part of its cache key.
 
-use steading_protocol_tests::isolated_machine::{Machine, cached, pipeline};
+use steading_protocol_tests::isolated_machine::{Machine, cached, pipeline, without_cache};
 
 use crate::STEAD;
 
 #[test]
-fn limits_and_places_of_an_agent() {
+fn resource_limits_and_umask_of_the_agent() {
     check(&[
         ("ulimit -s; getconf ARG_MAX", "ulimit -Ss 4096"),
         ("ulimit -n", "ulimit -Sn 300"),
@@ -16,7 +16,7 @@ fn limits_and_places_of_an_agent() {
 }
 
 #[test]
-fn signals_variables_and_input_of_an_agent() {
+fn signals_variables_and_input_of_the_agent() {
     check(&[
         ("yes | head -n 1; echo ${PIPESTATUS[0]}", "trap '' PIPE"),
         ("grep SigIgn /proc/self/status", "trap '' INT HUP QUIT TERM USR1"),
@@ -33,25 +33,21 @@ fn signals_variables_and_input_of_an_agent() {
 
 /// Each case is a script and a shell command that changes how the agent starts.
 ///
-/// Runs all scripts with a normal agent first. Then applies all the changes, and asserts that the
-/// cache hit prints the same output as an execution with an empty cache.
+/// Caches all scripts with a normal agent first. Then applies each change on its own, so that a miss
+/// for one change cannot hide a wrong hit for another, and compares with an uncached run.
 fn check(cases: &[(&str, &str)]) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
-    let scripts = cases
-        .iter()
-        .map(|(script, _)| format!("echo \"{}: $({script})\"", script.replace(['"', '$'], "")));
-    let scripts: Vec<String> = scripts.collect();
+    let scripts = Vec::from_iter(cases.iter().map(|(script, _)| format!("echo $({script})")));
     let pipeline = pipeline(&cached(&format!("(\n{}\n) > out.txt", scripts.join("\n"))));
-    let first = machine.run("cached", &pipeline);
-    assert_eq!(first.code, Some(0), "{}", first.log);
-    let starts: Vec<&str> = cases.iter().map(|(_, start)| *start).collect();
-    machine.start(&starts.join("\n"));
-    let again = machine.run("cached", &pipeline);
-    assert_eq!(again.hit, 1, "that is no other machine: {}", again.log);
-    let new = machine.run("new", &pipeline);
-    let wrong =
-        again.step_output.lines().filter(|line| !new.step_output.lines().any(|it| it == *line));
-    let wrong: Vec<&str> = wrong.collect();
-    assert!(wrong.is_empty(), "hits say {wrong:#?}, executed it is\n{}", new.step_output);
+    for hits in [0, 1] {
+        let ran = machine.run("cached", &pipeline);
+        assert_eq!((ran.code, ran.hit), (Some(0), hits), "{}", ran.log);
+    }
+    for (_, start) in cases {
+        machine.start(start);
+        let ran = machine.run("cached", &pipeline);
+        let plain = machine.run("plain", &without_cache(&pipeline));
+        assert_eq!(ran.step_output, plain.step_output, "{start}: {}", ran.log);
+    }
 }

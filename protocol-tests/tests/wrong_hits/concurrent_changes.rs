@@ -20,12 +20,12 @@ fn time(test: u32) -> String {
 const SLEEPS: &str = "sleeps() { grep -qs '[0]TIME' /proc/[0-9]*/cmdline; }";
 
 #[test]
-fn a_tool_that_changes_while_the_step_runs() {
+fn tool_that_changes_while_the_step_runs() {
     tool(&time(1), "true", &cached("sleep TIME; cat /opt/story/data > out.txt"));
 }
 
 #[test]
-fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
+fn tool_that_changes_and_is_restored_while_the_step_runs() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt; mkdir /opt/story; echo one > /opt/story/data");
     let (before, after) = (time(8), time(9));
@@ -46,10 +46,10 @@ fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
     assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
-/// The second cached step starts right after the first, so the agent might reuse its first scan of
-/// the installed tools and miss the change.
+/// The second cached step starts right after the first, so the agent might reuse the file's earlier
+/// digest and miss the change.
 #[test]
-fn a_tool_that_changes_between_two_cached_steps() {
+fn tool_that_changes_between_two_cached_steps() {
     let first = "- run: sleep TIME; cat /opt/story/data > first.txt
   x-steading: {cache: {inputs: [in.txt], outputs: [first.txt]}}
 ";
@@ -77,9 +77,9 @@ fn tool(time: &str, when: &str, steps: &str) {
 }
 
 /// A background process from an earlier step writes to the workspace. It needs `--host-env` to see
-/// the sandbox's processes.
+/// the step's processes.
 #[test]
-fn an_input_that_changes_while_the_step_runs() {
+fn input_that_changes_while_the_step_runs() {
     for (test, cache) in [(3, "true"), (4, "{inputs: [in.txt], outputs: [out.txt]}")] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         machine.sh("echo one > src/in.txt");
@@ -103,7 +103,7 @@ fn an_input_that_changes_while_the_step_runs() {
 
 /// An earlier step of the same job starts the server, so the response can differ in each run.
 #[test]
-fn the_answer_of_a_server_that_the_job_started() {
+fn response_of_the_jobs_server_is_not_reused() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     machine.sh("echo x > src/in.txt");
     let port = reserve_port(Ipv4Addr::LOCALHOST).port();
@@ -122,31 +122,30 @@ fn the_answer_of_a_server_that_the_job_started() {
     }
 }
 
-/// A daemon's responses can change, so a cached step must not be able to reach a socket in a tool
-/// directory.
 #[test]
-fn the_answer_of_a_daemon_of_this_machine() {
+fn response_of_a_daemon_on_the_machine_is_not_reused() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
-    machine.sh("echo x > src/in.txt; mkdir /opt/story");
-    let unix = UnixListener::bind(machine.dir().join("opt/story/socket")).expect("listen");
-    machine.sh("chmod 777 /opt/story/socket");
+    machine.sh("echo x > src/in.txt");
+    let daemon = UnixListener::bind(machine.dir().join("srv/socket")).expect("listen");
     std::thread::spawn(move || {
-        for mut to in unix.incoming().flatten() {
+        for (number, mut client) in daemon.incoming().flatten().enumerate() {
             // The client may have disconnected.
-            let _ = to.write_all(b"one\n");
+            let _ = client.write_all(number.to_string().as_bytes());
         }
     });
-    let ask = "import socket; it = socket.socket(socket.AF_UNIX); it.connect('/opt/story/socket')
-    print(it.recv(9).decode().strip())";
-    let ask = cached(&format!("python3 -c \"{ask}\" > out.txt || echo nobody > out.txt"));
-    let ran = machine.run("cached", &pipeline(&ask));
-    assert_eq!(ran.step_output, "nobody\n", "{}", ran.log);
+    let ask = "import socket; it = socket.socket(socket.AF_UNIX); it.connect('/srv/socket'); \
+               print(it.recv(9).decode())";
+    let pipeline = pipeline(&cached(&format!("python3 -c \"{ask}\" > out.txt")));
+    for response in ["0\n", "1\n"] {
+        let ran = machine.run("cached", &pipeline);
+        assert_eq!(ran.step_output, response, "{}", ran.log);
+    }
 }
 
 /// A background server appends to its log during a cached step. The log is in the step's output
 /// directory, but the step does not touch it. The lines are numbered to reveal any loss.
 #[test]
-fn what_others_write_while_a_cached_step_runs() {
+fn writes_of_other_processes_during_a_cached_step_are_kept() {
     let line = "(for it in $(seq 900); do echo $it >> out/server.log; sleep 0.02; done)";
     let open = "exec 5>> out/server.log; (for it in $(seq 900); do echo $it >&5; sleep 0.02; done)";
     for (server, cache) in
@@ -174,7 +173,7 @@ fn what_others_write_while_a_cached_step_runs() {
 /// The step leaves a background process that writes only during the next step, after the agent has
 /// stopped waiting for it.
 #[test]
-fn an_output_that_is_written_long_after_the_step_has_ended() {
+fn step_whose_output_is_written_after_it_ends_is_not_cached() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     let steps = "- run: |
@@ -195,10 +194,10 @@ fn an_output_that_is_written_long_after_the_step_has_ended() {
     }
 }
 
-/// A cached step leaves a daemon running, as Gradle and some compilers do. No client can reach the
-/// daemon once the step has ended, so the agent caches the step without waiting for the daemon.
+/// A cached step leaves a daemon running, as Gradle and some compilers do. Later steps can use the
+/// daemon, and a hit would not start it.
 #[test]
-fn a_server_that_a_cached_step_leaves() {
+fn step_that_leaves_a_server_running_is_not_cached() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     let serve = "import socket; it = socket.socket(socket.AF_UNIX); it.bind('socket'); it.listen()
 open('up', 'w')
@@ -210,14 +209,14 @@ while True: it.accept()";
 until [ -e up ]; do sleep 0.01; done; echo hi > out.txt"
         )),
         between: "true",
-        then: Then::Hit,
+        then: Then::NeverCached,
     });
 }
 
 /// The job asks a daemon to start the service, as `docker run` does. The service is therefore not
 /// one of the job's processes.
 #[test]
-fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
+fn response_of_a_service_that_a_daemon_started_is_not_reused() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     machine.start("WITH='--network shared'");

@@ -15,7 +15,7 @@ fn build() -> String {
 }
 
 #[test]
-fn the_runs_number() {
+fn run_number_read_by_a_sourced_file_causes_a_miss() {
     let env = "env: {NUMBER: 'n${{ github.run_number }}'}";
     let of_the_workflow = pipeline(&build()).replacen("jobs:", &format!("{env}\njobs:"), 1);
     let script = "sh build.sh > out.txt";
@@ -33,7 +33,7 @@ fn the_runs_number() {
 /// `CFLAGS` must reach the step although no source file mentions it, even if its value contains the
 /// run number or an expression with a similar name.
 #[test]
-fn options_beside_the_runs_number_and_what_is_only_called_like_it() {
+fn variable_that_no_source_file_names_reaches_the_step() {
     for (value, want) in [
         ("-O2 -DBUILD=${{ github.run_number }}", "-O2 -DBUILD=1\n"),
         ("${{ vars.dry_run_id || 'fast' }}", "fast\n"),
@@ -59,7 +59,7 @@ fn variables_selected_by_prefix_are_passed() {
 }
 
 #[test]
-fn a_secret() {
+fn step_with_a_masked_variable_receives_it_and_is_not_cached() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(BUILD);
     let mask = "- run: echo ::add-mask::tok-8f2c91aa; echo KEY=tok-8f2c91aa >> $GITHUB_ENV\n";
@@ -74,21 +74,17 @@ fn a_secret() {
     }
 }
 
-/// A cached step does not receive variables that change on every run unless it refers to them. The
-/// log must list those variables, because a binary may read them without the agent's knowledge.
+/// A program may compute a variable's name, so a cached step receives even the variables that are
+/// not in its key.
 #[test]
-fn people_are_told_what_a_step_does_not_get() {
+fn step_receives_a_per_run_variable_that_nothing_names() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
-    let env = "env: {NUMBER: '${{ github.run_number }}'}\njobs:";
-    let pipeline = pipeline(&cached("cat in.txt > out.txt")).replacen("jobs:", env, 1);
-    for hit in [0, 1] {
+    let env = "env: {BUILD_SERIAL: '${{ github.run_number }}'}\njobs:";
+    let step = cached("name=BUILD_$(echo SERIAL); echo ${!name:+set} > out.txt");
+    let pipeline = pipeline(&step).replacen("jobs:", env, 1);
+    for hits in [0, 1] {
         let ran = machine.run("cached", &pipeline);
-        assert_eq!(ran.hit, hit, "{}", ran.log);
-        assert!(
-            ran.log.contains("variables not passed to this cached step: `NUMBER`"),
-            "{}",
-            ran.log
-        );
+        assert_eq!((ran.step_output.as_str(), ran.hit), ("set\n", hits), "{}", ran.log);
     }
 }

@@ -7,7 +7,7 @@ use steading_protocol_tests::isolated_machine::{
 };
 use steading_protocol_tests::test_farm::Farm;
 
-use super::as_a_user;
+use super::{DEFAULT_SCENARIO, as_a_user};
 use crate::STEAD;
 
 /// Checks world-writable directories and System V shared memory. A root agent gives each slot its
@@ -52,7 +52,7 @@ fn temporary_files_and_shared_memory_do_not_reach_the_next_job() {
 }
 
 #[test]
-fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
+fn earlier_steps_process_cannot_write_a_later_steps_command_files() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let ran = machine.run(
         "data",
@@ -72,9 +72,9 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
     assert_eq!(ran.step_output, "none none\n", "{}", ran.log);
 }
 
-/// With `stead run --sudo`, a job with a cached step can run a setuid program.
+/// With `stead run --sudo`, a job with a cached step can run a setuid program, even in that step.
 #[test]
-fn a_program_that_gains_rights_beside_a_cached_step() {
+fn setuid_program_works_in_a_job_with_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
     machine.run_scenario(&CacheScenario {
@@ -85,5 +85,10 @@ fn a_program_that_gains_rights_beside_a_cached_step() {
         steps: &format!("- run: sh install.sh | sed 's/^/= /'\n{}", cached("cat in.txt > out.txt")),
         between: "true",
         then: Then::Hit,
+    });
+    machine.run_scenario(&CacheScenario {
+        steps: &cached("sudo -u > out.txt"),
+        then: Then::Unspecified,
+        ..DEFAULT_SCENARIO
     });
 }

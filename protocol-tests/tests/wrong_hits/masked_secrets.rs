@@ -17,7 +17,7 @@ const MASK: &str = "
 ";
 
 #[test]
-fn a_value_that_was_not_masked_is_found() {
+fn unmasked_value_is_found_by_the_leak_search() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     machine.start(&format!("WITH='--env T={TOKEN}'"));
@@ -29,20 +29,20 @@ fn a_value_that_was_not_masked_is_found() {
 }
 
 #[test]
-fn a_cached_step_that_does_not_use_it() {
+fn cached_step_that_does_not_use_the_token() {
     check(&cached("echo hi > out.txt"));
     check(&cached("echo hi > out.txt").replace("{inputs: [in.txt], outputs: [out.txt]}", "true"));
 }
 
 #[test]
-fn a_job_that_ends_with_it_in_its_environment() {
+fn job_that_ends_with_the_token_in_its_environment() {
     check(
         "- run: echo \"U=$T\" >> \"$GITHUB_ENV\"; echo $T > \"$RUNNER_TEMP/t\"; echo $T > ~/.netrc",
     );
 }
 
 #[test]
-fn a_cached_step_that_prints_it_and_keeps_it_in_other_spellings() {
+fn cached_step_that_prints_and_writes_the_encoded_token() {
     let script =
         "echo $T; echo \"{\\\"auth\\\": \\\"$(echo -n user:$T | base64 -w0)\\\"}\" | tee out.txt";
     check(&cached(script));
@@ -53,9 +53,8 @@ fn a_cached_step_that_prints_it_and_keeps_it_in_other_spellings() {
 }
 
 #[test]
-fn a_cached_step_that_masks_what_it_was_given_as_the_last_it_does() {
+fn cached_step_that_masks_its_input_in_an_unterminated_last_line() {
     let mask = "printf '::add-mask::%s' \"$(cat token)\"";
-    // The second script writes to the home directory, so the agent runs it again without caching.
     for script in [mask.to_owned(), format!("touch ~/left; {mask}")] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         machine.sh(&format!("echo x > src/in.txt; echo {TOKEN} > /srv/token"));
@@ -69,7 +68,7 @@ fn a_cached_step_that_masks_what_it_was_given_as_the_last_it_does() {
 }
 
 #[test]
-fn a_file_with_it_among_the_inputs() {
+fn input_file_that_contains_the_token() {
     let file = "- run: echo \"//registry.example/:_authToken=$T\" > .npmrc\n";
     for cache in ["true", "{inputs: [in.txt, .npmrc], outputs: [out.txt]}"] {
         check(&format!(
@@ -81,7 +80,7 @@ fn a_file_with_it_among_the_inputs() {
 }
 
 #[test]
-fn a_step_that_prints_it_in_many_ways() {
+fn step_that_prints_the_token_in_many_ways() {
     check(
         "- run: |
     printf 'downloading 100%%' >&2; echo $T; printf 'half of a line: %s' $T
@@ -96,7 +95,7 @@ fn a_step_that_prints_it_in_many_ways() {
 }
 
 #[test]
-fn a_cached_step_that_masks_what_it_made() {
+fn cached_step_that_masks_its_output() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     let made = machine.sh("echo made of x | sha256sum | head -c 24");
@@ -137,7 +136,7 @@ fn an_input_that_a_cached_step_masks() {
 }
 
 #[test]
-fn names_and_links_with_it_among_the_inputs() {
+fn input_names_and_symlinks_that_contain_the_token() {
     for made in ["touch \"a/$T.lock\"", "mkdir \"a/$T\"", "ln -s \"$T\" a/link"] {
         check(&format!(
             "- run: mkdir a; {made}

@@ -34,7 +34,7 @@ fn check(before: &str, script: &str, between: &str, then: Then) {
 }
 
 /// Returns a setup script that makes every run use a non-root user. Returns `None` if such users
-/// cannot create sandboxes.
+/// cannot create namespaces.
 fn as_a_user(machine: &Machine) -> Option<String> {
     let user = "setpriv --reuid 4711 --regid 4711 --groups 4711,4712";
     if machine.sh(&format!("{user} unshare --user --mount true || echo no")) == "no\n" {

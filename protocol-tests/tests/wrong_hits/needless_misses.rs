@@ -7,18 +7,18 @@ use super::{DEFAULT_SCENARIO, as_a_user, check};
 use crate::STEAD;
 
 #[test]
-fn python_compiled_a_module_of_the_machine() {
+fn unrelated_package_is_installed() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     machine.run_scenario(&CacheScenario {
-        before: "mkdir /usr/local/lib/story; echo 'value = 1' > /usr/local/lib/story/module.py",
-        steps: &cached("PYTHONPATH=/usr/local/lib/story python3 -B -c 'import module; print(module.value)' > out.txt"),
-        between: "cd /usr/local/lib/story; python3 -c 'import module'; ls __pycache__/*",
-        then: Then::Hit,
+        steps: &cached("python3 -B -c 'import json; print(json.dumps(1))' > out.txt"),
+        between: "mkdir /usr/share/other /usr/lib/other; echo > /etc/other.conf
+            cp /usr/bin/true /usr/bin/other",
+        ..DEFAULT_SCENARIO
     });
 }
 
 #[test]
-fn a_log_grows_beside_a_tool() {
+fn log_file_grows_next_to_a_tool() {
     for log in ["/opt/story/agent.log", "/usr/local/story/out.log"] {
         check(
             &format!("mkdir -p $(dirname {log}); echo started > {log}"),
@@ -30,18 +30,17 @@ fn a_log_grows_beside_a_tool() {
 }
 
 #[test]
-fn dates_and_inodes_of_tools_and_folders_of_path_that_are_not_there() {
+fn modification_times_and_inodes_of_tools_change() {
     check(
         "mkdir /opt/story; echo one > /opt/story/data",
         "cat /opt/story/data > out.txt",
-        "cp /opt/story/data new; mv new /opt/story/data; touch /usr/bin/cat
-         echo 'PATH=$PATH:/srv/nothing' > start",
+        "cp /opt/story/data new; mv new /opt/story/data; touch /usr/bin/cat",
         Then::Hit,
     );
 }
 
 #[test]
-fn the_runs_number_in_the_workflows_env() {
+fn run_number_is_in_the_workflows_env() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     let env = "env: {RUN: '${{ github.run_id }}', NUMBER: '${{ github.run_number }}'}";
@@ -64,7 +63,7 @@ fn the_runs_number_in_the_workflows_env() {
 /// Two concurrent jobs use different slots and temporary directories, but the step must execute
 /// only once.
 #[test]
-fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
+fn tool_is_in_the_jobs_temporary_directory() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     let steps = format!(
@@ -88,7 +87,7 @@ fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
 /// An earlier step writes the cached step's two inputs at different times. That step's script
 /// contains the run number, which must not cause a miss.
 #[test]
-fn the_runs_number_in_an_earlier_script() {
+fn run_number_is_in_an_earlier_script() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -107,7 +106,7 @@ fn the_runs_number_in_an_earlier_script() {
 /// generated input, the order of writes cannot matter, so the changing script must not cause a
 /// miss.
 #[test]
-fn the_time_in_the_script_that_made_an_input() {
+fn time_is_in_the_script_that_made_an_input() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -122,7 +121,7 @@ fn the_time_in_the_script_that_made_an_input() {
 
 /// Fedora installs `sudo` like this: non-root users can execute the binary but cannot read it.
 #[test]
-fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
+fn file_is_touched_next_to_an_unreadable_program() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
     machine.run_scenario(&CacheScenario {
@@ -137,7 +136,7 @@ fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
 }
 
 #[test]
-fn a_socket_in_the_workspace() {
+fn unused_socket_is_in_the_workspace() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -145,7 +144,6 @@ fn a_socket_in_the_workspace() {
 - run: echo hi > out.txt
   x-steading: {cache: true}
 - run: sed 's/^/= /' out.txt",
-        then: Then::NeverCached,
         ..DEFAULT_SCENARIO
     });
 }

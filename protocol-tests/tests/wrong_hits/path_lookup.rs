@@ -15,7 +15,7 @@ done
 
 /// A path that a cached step records must be valid in later jobs.
 #[test]
-fn a_path_that_a_cached_step_writes_down_leads_there_in_every_job() {
+fn path_recorded_by_a_cached_step_is_valid_in_every_job() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -45,29 +45,29 @@ fn the_order_of_path() {
         &format!("{TWO_TOOLS} echo PATH=/usr/local/bin:/usr/bin:/bin:/srv/mine > start"),
         "story > out.txt",
         "echo PATH=/usr/local/bin:/srv/mine:/usr/bin:/bin > start",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn a_folder_of_path_before_or_after_those_of_the_system() {
+fn path_directory_moves_behind_the_system_directories() {
     check(
         &format!("{TWO_TOOLS} echo 'PATH=/srv/mine:$PATH' > start"),
         "story > out.txt",
         "echo 'PATH=$PATH:/srv/mine' > start",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 /// The version manager fnm adds a directory under `/run` to PATH.
 #[test]
-fn a_folder_of_path_below_one_that_is_empty_for_the_step() {
+fn path_directory_below_run() {
     let tools = TWO_TOOLS.replace("/srv", "/run");
     check(
         &format!("mount -t tmpfs own /run; {tools} echo 'PATH=/run/mine:$PATH' > start"),
         "story > out.txt",
         "sed -i 's/echo/echo new/' /run/mine/story",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
@@ -81,7 +81,7 @@ fn an_entry_of_path_that_is_relative_or_empty() {
             before: &format!("{tool}; echo 'PATH={path}' > start"),
             steps: &cached("story > out.txt").replace("in.txt", "story"),
             between: "sed -i s/one/two/ src/story",
-            then: Then::Right,
+            then: Then::MayMiss,
         });
     }
 }
@@ -101,7 +101,7 @@ fn tools_that_the_job_put_on_path_itself() {
             before: &format!("{TWO_TOOLS} echo 'WITH=\"--var SAYS=one\"' > start"),
             steps: &format!("{put}{}", cached("story > out.txt")),
             between: "echo 'WITH=\"--var SAYS=two\"' > start",
-            then: Then::Right,
+            then: Then::MayMiss,
         });
     }
 }
@@ -129,30 +129,30 @@ echo 3.1 > src/.python-version
 "#;
 
 #[test]
-fn the_python_that_the_source_asks_pyenv_for() {
+fn source_selects_another_python_through_pyenv() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         before: PYENV,
         steps: &cached("python3 > out.txt").replace("in.txt", ".python-version"),
         between: "echo 3.2 > src/.python-version",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
 /// Runs a cached step, the command `between`, and the same step again in one job. The steps are so
-/// close that the agent might reuse its earlier scan of the machine.
+/// close that the agent might reuse the state that it recorded for the first step.
 fn twice(machine: &Machine, before: &str, script: &str, between: &str) {
     let step = cached(&format!("{script} > out.txt 2>&1 || echo none > out.txt"));
     machine.run_scenario(&CacheScenario {
         before,
         steps: &format!("{step}\n- run: {between}\n{step}"),
         between: "true",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
 #[test]
-fn a_link_on_the_way_to_a_folder_of_path_turns() {
+fn symlink_above_a_path_directory_is_retargeted() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let before = "for it in v1 v2; do
   mkdir -p /srv/sdk/$it/bin; printf '#!/bin/sh\necho %s\n' $it > /srv/sdk/$it/bin/story
@@ -163,7 +163,7 @@ echo 'ln -sfn v1 /srv/sdk/current; WITH=--host-env PATH=/srv/sdk/current/bin:$PA
 }
 
 #[test]
-fn a_folder_of_path_is_made_meanwhile() {
+fn path_directory_is_created_between_two_steps() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let before = "echo 'rm -rf /srv/new; WITH=--host-env PATH=/srv/new:$PATH' > start";
     let make = "mkdir /srv/new; echo echo made > /srv/new/story; chmod +x /srv/new/story";
@@ -171,7 +171,7 @@ fn a_folder_of_path_is_made_meanwhile() {
 }
 
 #[test]
-fn the_job_asks_pyenv_for_another_python() {
+fn job_selects_another_python_through_pyenv() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     twice(&machine, PYENV, "python3", "echo 3.2 > .python-version");
 }
@@ -180,7 +180,7 @@ fn the_job_asks_pyenv_for_another_python() {
 /// machine.
 #[test]
 #[ignore = "slow; `.ci/extended` runs it"]
-fn programs_that_a_jobs_folder_of_path_links_to() {
+fn symlinks_in_a_path_directory_of_the_job() {
     for (target, made) in [
         ("../sdk/tool", "$RUNNER_TEMP/sdk/tool"),
         ("../tool", "$RUNNER_TEMP/tool"),
@@ -199,7 +199,7 @@ fn programs_that_a_jobs_folder_of_path_links_to() {
             before: "echo 'WITH=\"--var SAYS=one\"' > start",
             steps: &format!("{make}{}", cached("story > out.txt")),
             between: "echo 'WITH=\"--var SAYS=two\"' > start",
-            then: Then::Right,
+            then: Then::MayMiss,
         });
     }
 }

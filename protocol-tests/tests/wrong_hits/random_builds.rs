@@ -274,9 +274,6 @@ fn edit(dice: &mut Dice) -> String {
             &["rm -rf build", "rm -f build/a.o", "rm -f build/gen.h", "touch build/app"],
         )
         .to_owned(),
-        // Keep `gen.sh` executable. A step that gets a permission error is retried without the
-        // cache and prints its output twice.
-        17 if file == "gen.sh" => "chmod 755 gen.sh".to_owned(),
         17 => format!("chmod $(({}00 + 44)) {file}", one_of(dice, &["6", "7"])),
         19 => "mkdir -p empty/folder; mv pkg/sub/leaf.py t; cp t pkg/sub/leaf.py; rm t".to_owned(),
         18 => format!("echo {}={new} >> $GITHUB_ENV", one_of(dice, &["WORD", "OTHER"])),

@@ -6,16 +6,14 @@ use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, ca
 use super::{DEFAULT_SCENARIO, check};
 use crate::STEAD;
 
-/// The directories are nested too deeply for a stored tree. The step must not be cached, and the
-/// agent must not crash.
 #[test]
-fn a_thousand_folders_within_each_other() {
+fn thousand_nested_directories() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let step = cached("mkdir -p $(printf 'd/%.0s' $(seq 1000)); find d | wc -l > out.txt");
     let steps = step.replace("{inputs: [in.txt], outputs: [out.txt]}", "true");
     machine.run_scenario(&CacheScenario {
         steps: &steps,
-        then: Then::NeverCached,
+        then: Then::Unspecified,
         ..DEFAULT_SCENARIO
     });
 }
@@ -51,7 +49,7 @@ fn a_log_whose_last_lines_come_through_another_process() {
 }
 
 #[test]
-fn what_is_written_to_the_devices_of_a_log() {
+fn writes_to_dev_stdout_and_dev_stderr() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: &cached(
@@ -61,32 +59,52 @@ fn what_is_written_to_the_devices_of_a_log() {
     });
 }
 
-/// A step that does something the sandbox forbids runs without a sandbox and is not cached.
 #[test]
-fn a_step_that_works_around_the_workspace() {
+fn step_that_works_outside_the_workspace() {
     for step in [
-        "{run: 'pwd > out; echo \"= $(cat out)\"', working-directory: /usr, x-steading: {cache: true}}",
-        "{run: 'cd ..; rm -rf w; mkdir w; echo \"= $(ls w)\"', x-steading: {cache: true}}",
+        "run: pwd > out\n  working-directory: /usr",
+        "run: cd ..; rm -rf w; mkdir w; echo $PWD > w/out",
     ] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        let print = "- run: echo = $(cat /usr/out ../w/out)";
         machine.run_scenario(&CacheScenario {
-            steps: &format!("\n- {step}"),
-            then: Then::NeverCached,
+            steps: &format!("- {step}\n  x-steading: {{cache: true}}\n{print}"),
             ..DEFAULT_SCENARIO
         });
     }
 }
 
+/// The hit's last output is on a file system that has become full or read-only, so the hit fails
+/// after its other changes. These must be undone before the step executes.
 #[test]
-fn a_declared_link_to_what_is_not_declared() {
+fn hit_that_cannot_be_applied_is_rolled_back() {
+    for options in ["size=4k", "ro"] {
+        let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        machine.run_scenario(&CacheScenario {
+            before: "echo first > src/log; echo > src/old; mkdir /srv/z; mount -t tmpfs z /srv/z
+                echo 'rm -f /srv/z/out' > start",
+            steps: "
+- run: |
+    echo second >> log; rm old; mkdir new ~/new; chmod 600 in.txt
+    seq 9999 > /srv/z/out || echo cannot write >> log
+  x-steading: {cache: true}
+- run: echo = $(cat log; ls; stat -c %a in.txt)",
+            between: &format!("rm /srv/z/out; mount -o remount,{options} /srv/z"),
+            then: Then::Unspecified,
+        });
+    }
+}
+
+#[test]
+fn input_symlink_to_an_undeclared_file() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         before: "mkdir src/cases src/shared; echo bad > src/shared/one; ln -s ../shared/one src/cases/one",
         steps: "
 - run: 'grep -q bad cases/one && echo \"= bad\" || echo \"= all is well\"'
   x-steading: {cache: {inputs: [cases/one], outputs: []}}",
-        then: Then::NeverCached,
-        ..DEFAULT_SCENARIO
+        between: "echo good > src/shared/one",
+        then: Then::MayMiss,
     });
 }
 
@@ -100,12 +118,12 @@ fn modes_of_inputs() {
             cached("stat -c %a in.txt > out.txt")
         ),
         between: "echo 'WITH=\"--var MODE=644\"' > start",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
 #[test]
-fn modes_links_and_folders_of_outputs() {
+fn modes_symlinks_and_directories_of_outputs() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -122,7 +140,7 @@ fn modes_links_and_folders_of_outputs() {
 }
 
 #[test]
-fn files_that_a_step_removed_moved_or_made_anew() {
+fn removed_moved_and_replaced_files() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         before: "mkdir -p src/d/e; for it in a b c d/a d/e/b; do echo $it > src/$it; done; ln -s a src/link",
@@ -136,7 +154,7 @@ fn files_that_a_step_removed_moved_or_made_anew() {
 }
 
 #[test]
-fn a_path_that_a_step_wrote_down_is_there_in_the_next() {
+fn path_recorded_by_a_step_exists_in_the_next_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         steps: "
@@ -151,7 +169,7 @@ fn a_path_that_a_step_wrote_down_is_there_in_the_next() {
 
 /// Corrupts the blob of a step's output in one case, and the blob of a source file in the other.
 #[test]
-fn a_blob_that_rotted_on_the_disk() {
+fn corrupt_blob() {
     for (word, script) in
         [("of-1-step", "echo of-$((1))-step > out.txt"), ("of-the-source", "cat in.txt > out.txt")]
     {
@@ -159,12 +177,12 @@ fn a_blob_that_rotted_on_the_disk() {
             "blobs=$(grep -rl {word} cached | grep cas/)
              for it in $blobs; do chmod u+w $it; printf X | dd of=$it conv=notrunc status=none; done"
         );
-        check("echo of-the-source > src/in.txt", script, &rot, Then::Right);
+        check("echo of-the-source > src/in.txt", script, &rot, Then::MayMiss);
     }
 }
 
 #[test]
-fn nothing_is_kept_where_a_step_sees_the_whole_machine() {
+fn step_is_cached_on_a_machine_without_user_namespaces() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         before: r#"echo one > /srv/data; chmod 777 .
@@ -172,6 +190,6 @@ fn nothing_is_kept_where_a_step_sees_the_whole_machine() {
             echo 'AS="unshare --user --map-root-user --mount sh /usr/local/bin/alone"' > start"#,
         steps: &cached("cat /srv/data > out.txt"),
         between: "echo two > /srv/data",
-        then: Then::NeverCached,
+        then: Then::MayMiss,
     });
 }

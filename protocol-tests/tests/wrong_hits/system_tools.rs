@@ -7,29 +7,27 @@ use super::{as_a_user, check};
 use crate::STEAD;
 
 #[test]
-fn a_file_of_usr_that_no_package_owns() {
+fn system_file_is_rewritten() {
     check(
         "mkdir /usr/lib/story; echo one > /usr/lib/story/data",
         "cat /usr/lib/story/data > out.txt",
         "echo two > /usr/lib/story/data",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn a_package_that_was_built_again_under_its_version() {
+fn system_file_is_replaced_by_a_rename() {
     check(
-        "mkdir /var/lib/dpkg/info /usr/share/story; echo one > /usr/share/story/data
-         printf '/.\\n/usr/share/story/data\\n' > /var/lib/dpkg/info/story.list
-         printf '\\nPackage: story\\nStatus: install ok installed\\nVersion: 1.0\\n' >> /var/lib/dpkg/status",
+        "mkdir /usr/share/story; echo one > /usr/share/story/data",
         "cat /usr/share/story/data > out.txt",
-        "echo two > new; mv new /usr/share/story/data",
-        Then::Right,
+        "echo two > new; touch -r /usr/share/story/data new; mv new /usr/share/story/data",
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn a_link_in_usr_that_leads_to_an_equal_launcher_of_another_version() {
+fn symlink_is_retargeted_to_an_identical_launcher_of_another_version() {
     check(
         r#"mkdir /usr/lib/story-1 /usr/lib/story-2
            echo one > /usr/lib/story-1/data; echo two > /usr/lib/story-2/data
@@ -38,53 +36,53 @@ fn a_link_in_usr_that_leads_to_an_equal_launcher_of_another_version() {
            ln -s ../lib/story-1/launch /usr/bin/story"#,
         "story > out.txt",
         "ln -sfn ../lib/story-2/launch /usr/bin/story",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn folders_inside_a_folder_of_path() {
+fn file_below_a_path_directory_changes() {
     check(
         r#"mkdir -p /srv/sdk/lib; echo one > /srv/sdk/lib/data
            printf '#!/bin/sh\ncat "$(dirname "$0")/lib/data"\n' > /srv/sdk/sdk; chmod +x /srv/sdk/sdk
            echo 'PATH=/srv/sdk:$PATH' > start"#,
         "sdk > out.txt",
         "echo two > /srv/sdk/lib/data",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn a_folder_that_others_may_pass_but_not_list() {
+fn file_in_an_unlistable_directory_changes() {
     for top in ["/opt", "/usr/local"] {
         check(
             &format!("mkdir -m 711 {top}/story; echo one > {top}/story/data"),
             &format!("cat {top}/story/data > out.txt"),
             &format!("echo two > {top}/story/data"),
-            Then::Right,
+            Then::MayMiss,
         );
     }
 }
 
 #[test]
-fn a_program_that_others_may_run_but_not_read() {
+fn execute_only_program_changes() {
     check(
         "install -m 711 /usr/bin/true /usr/local/bin/story",
         "if story; then echo one; else echo two; fi > out.txt",
         "install -m 711 /usr/bin/false /usr/local/bin/story",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn a_file_of_a_tool_that_is_written_by_its_other_name() {
+fn tools_file_is_written_through_a_hard_link() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(
         "mkdir own own/pool own/sdk; echo one > own/pool/data; ln own/pool/data own/sdk/data
          mkdir /opt/story /srv/pool
          mount --bind own/sdk /opt/story; mount --bind own/pool /srv/pool",
     );
-    // Change the tool while the agent is running, just after it has scanned its tools.
+    // Change the tool while the agent is running, just after it has hashed the file.
     let step = cached("cat /opt/story/data > out.txt");
     let ran = machine.run(
         "cached",
@@ -94,7 +92,7 @@ fn a_file_of_a_tool_that_is_written_by_its_other_name() {
 }
 
 #[test]
-fn a_folder_above_one_of_path_that_is_exchanged_meanwhile() {
+fn parent_of_a_path_directory_is_replaced_between_two_steps() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(r#"for it in one two; do
   mkdir -p /srv/$it/bin; printf '#!/bin/sh\necho %s\n' $it > /srv/$it/bin/story
@@ -106,17 +104,17 @@ done; chmod +x /srv/*/bin/story; mv /srv/one /srv/sdk; echo 'WITH=--host-env PAT
 }
 
 #[test]
-fn a_folder_that_is_called_like_those_of_bytecode() {
+fn file_in_a_bytecode_directory_changes() {
     check(
         "mkdir -p /opt/story/__pycache__; echo one > /opt/story/__pycache__/data",
         "cat /opt/story/__pycache__/data > out.txt",
         "echo two > /opt/story/__pycache__/data",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn an_attribute_of_a_tools_file() {
+fn extended_attribute_changes() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     let set = |value: &str| {
         let set = "import os; os.setxattr('/opt/data', 'user.channel', b'VALUE')";
@@ -132,7 +130,7 @@ fn an_attribute_of_a_tools_file() {
             "python3 -c \"import os; print(os.getxattr('/opt/data', 'user.channel'))\" > out.txt",
         ),
         between: &set("two"),
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
@@ -160,7 +158,7 @@ fn a_file_that_is_written_through_a_memory_mapping() {
         ),
         steps: &cached("cat /opt/story/data > out.txt"),
         between: "touch go; until [ -e written ]; do sleep 0.02; done",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
@@ -183,19 +181,19 @@ fn images_script() -> Option<String> {
 }
 
 #[test]
-fn an_image_of_tools_in_the_place_of_another() {
+fn tool_image_is_replaced() {
     let Some(images) = images_script() else { return };
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
         before: &format!("{images}; mkdir /opt/story; mount one.img /opt/story"),
         steps: &cached("cat /opt/story/data > out.txt"),
         between: "umount /opt/story; mount two.img /opt/story",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
 #[test]
-fn an_image_of_the_source_in_the_place_of_another() {
+fn source_image_is_replaced() {
     let Some(images) = images_script() else { return };
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(&images);
@@ -209,7 +207,7 @@ fn an_image_of_the_source_in_the_place_of_another() {
 
 /// The agent is not root in this test, so the step inherits the agent's supplementary groups.
 #[test]
-fn a_tool_of_a_group_that_the_agent_is_in() {
+fn tool_of_a_supplementary_group_changes() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
     machine.run_scenario(&CacheScenario {
@@ -219,7 +217,7 @@ fn a_tool_of_a_group_that_the_agent_is_in() {
         ),
         steps: &cached("/opt/story/tool > out.txt"),
         between: "echo 'echo two' | install -g 4712 -m 750 /dev/stdin /opt/story/tool",
-        then: Then::Right,
+        then: Then::MayMiss,
     });
 }
 
@@ -229,25 +227,24 @@ fn the_mode_of_a_file_that_the_step_copies() {
         "mkdir /opt/story; echo one > /opt/story/data",
         "cp -p /opt/story/data copy; stat -c %a copy > out.txt",
         "chmod 664 /opt/story/data",
-        Then::Right,
+        Then::MayMiss,
     );
 }
 
 #[test]
-fn what_is_mounted_over_a_tool() {
+fn file_is_mounted_over_a_tool() {
     for at in ["/usr/share/story", "/opt/story"] {
         check(
             &format!("mkdir {at} /srv/new; echo one > {at}/data; echo two > /srv/new/data"),
             &format!("cat {at}/data > out.txt"),
             &format!("mount --bind /srv/new/data {at}/data"),
-            Then::Right,
+            Then::MayMiss,
         );
     }
 }
 
-/// `setarch` gives the agent a fake kernel version. Steps do not inherit that version, so the step
-/// is still a cache hit.
+/// `setarch` gives the agent a fake kernel version.
 #[test]
-fn the_kernel_that_an_agent_believes_to_have() {
-    check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::Hit);
+fn kernel_release_changes() {
+    check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::MayMiss);
 }

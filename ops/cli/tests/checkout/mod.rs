@@ -51,9 +51,8 @@ fn cached_step_that_runs_git_indirectly_sees_the_repository() {
             .assert_exit(0)
             .assert_contains("looks at tools/lint")
     };
-    run().assert_contains("the step uses Git, but");
-    // The step is now known to use Git. After a new commit it still sees the repository, and the
-    // agent does not try to cache it again.
+    run();
+    // The step read Git's index, so a commit that adds a file is a miss.
     place.write("b", "");
     commit(&place, "another file");
     run().assert_contains("looks at b");

@@ -1,12 +1,8 @@
 //! Tests the error messages and hints for mistakes that new users commonly make.
 
-use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
 use steading_capabilities::skip;
 
@@ -128,7 +124,7 @@ jobs:
 }
 
 #[test]
-fn a_cached_step_says_why_it_ran_again_and_what_it_could_not_see() {
+fn cached_step_reports_the_reason_for_a_miss_and_its_inputs_on_failure() {
     let place = TestDir::empty();
     place.write("src/a.c", "one");
     place.write("Makefile", "");
@@ -150,25 +146,21 @@ jobs:
         .assert_contains("a cached step can read only its `inputs`: [src]");
     assert!(!said.out.contains("cache miss"), "{said}");
     place.write("src/a.c", "two");
-    let why = "step 2 Copy: cache miss: the input `src/a.c` changed";
+    let why = "step 2 Copy: cache miss: `src/a.c` changed";
     place.run(&["run", "p.yml"]).assert_exit(1).assert_contains(why);
     place.run(&["explain", "2"]).assert_exit(0).assert_contains(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
-    // A cache miss is explained by comparing with the previous run, even if the step was a cache
-    // hit in that run.
+    // A miss is also explained if the previous run was a hit.
     place.write("src/a.c", "one");
     place.run(&["run", "p.yml"]).assert_exit(1);
     place.run(&["logs"]).assert_contains("--- step 2 Copy (cached)");
     place.run(&["explain"]).assert_contains("\n  cached: Copy");
-    place.write("src/b.c", "");
-    place
-        .run(&["run", "p.yml"])
-        .assert_exit(1)
-        .assert_contains("cache miss: the input `src/b.c` changed");
+    place.write("src/a.c", "three");
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains(why);
 }
 
 #[test]
-fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
+fn cache_miss_names_the_changed_file_in_the_home_directory() {
     let place = TestDir::empty();
     let run = |setting: u8| {
         let steps = format!(
@@ -179,7 +171,7 @@ fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
         place.run(&["run", "p.yml"]).assert_exit(0)
     };
     run(1);
-    run(2).assert_contains("(`.toolrc`) changed");
+    run(2).assert_contains("`~/.toolrc` changed");
 }
 
 #[test]
@@ -292,21 +284,6 @@ fn a_pipeline_in_a_pipe_is_not_said_to_be_missing() {
     let place = TestDir::empty();
     let said = place.stead(&["run", "/dev/stdin"]).stdin(Stdio::piped()).output().unwrap();
     CommandOutput::of(said).assert_exit(2).assert_contains("cannot be read from a pipe");
-}
-
-#[test]
-fn tool_scan_notice_is_printed_without_a_terminal() {
-    let place = TestDir::empty();
-    let step = "{run: 'true', x-steading: {cache: true}}";
-    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
-    let mut run = place.stead(&["run", "p.yml"]);
-    run.env("XDG_CACHE_HOME", place.path().join("new")).stdout(Stdio::null());
-    let mut run = run.stderr(Stdio::piped()).spawn().unwrap();
-    let mut told = BufReader::new(run.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(told.any(|line| line.contains("on a machine scans the installed tools")));
-    kill(Pid::from_raw(run.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-    told.for_each(drop);
-    run.wait().unwrap();
 }
 
 #[test]

@@ -29,7 +29,7 @@ const PAGES: [&str; 2] = [
 /// Ports that the pages name. The test replaces each with a free one.
 const PORTS: [&str; 2] = [":8080", ":7000"];
 
-/// How long one block may take. The first cached step hashes the machine's tools.
+/// How long one block may take.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The marker that the shell prints after each block, followed by the block's exit code.
@@ -39,7 +39,7 @@ const END_OF_BLOCK: &str = "end of block, exit code";
 fn the_getting_started_pages_work_as_written() {
     let place = TestDir::empty();
     if !place.run(&["doctor"]).out.contains("found    isolation") {
-        return skip("namespaces", "the pages cache a step, which needs user namespaces");
+        return skip("step-cache", "the pages cache a step, which needs seccomp notifications");
     }
     // An agent that runs as root runs its jobs as other users, who need access to its directory.
     fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();

@@ -32,7 +32,7 @@ fn shared_barrier() -> (tempfile::TempDir, String) {
 fn a_job_that_waits_for_the_same_step_of_another_says_so() {
     let place = TestDir::empty();
     if !place.run(&["doctor"]).out.contains("found    isolation") {
-        return skip("namespaces", "steps are not isolated, so every job runs them");
+        return skip("step-cache", "steps cannot be observed, so every job runs them");
     }
     let step = "{run: sleep 600, x-steading: {cache: {inputs: [], outputs: []}}}";
     let job = format!(
@@ -63,7 +63,7 @@ fn rustup_default_is_private_to_each_job_and_its_cached_steps() {
         "      - run: test \"$RUNNER_TEMP\" = /runner/_temp || {{ echo 'no namespaces'; exit 1; }}
       - run: grep own $RUSTUP_HOME/settings.toml; echo \"default_toolchain = '$LEG'\" >$RUSTUP_HOME/settings.toml; {meet}
       - run: grep \"'$LEG'\" $RUSTUP_HOME/settings.toml
-      - run: rustup ~/.rustup/settings.toml | grep \"'$LEG'\"
+      - run: rustup $RUSTUP_HOME/settings.toml | grep \"'$LEG'\"
         x-steading: {{cache: true}}"
     );
     let path = format!("{}:/usr/bin:/bin", programs.display());

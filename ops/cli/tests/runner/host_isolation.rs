@@ -58,12 +58,11 @@ fn a_step_that_a_real_time_signal_ends_has_failed() {
     let place = TestDir::empty();
     write(&place, "kill -35 $$");
     place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("killed by signal 35");
-    // A sandboxed step that is killed by a signal may report exit code 128 + signal, as in a shell.
-    // A signal that kills only an orphaned child does not affect the step's result.
+    // A cached step reports the same signal. A signal that kills only an orphaned child does not
+    // affect the step's result.
     let script = "(sh -c 'kill -35 $$' &) | cat; kill -35 $$";
     write(&place, &format!("{script}\n        x-steading: {{cache: {{inputs: [p.yml]}}}}"));
-    let said = place.run(&["run", "p.yml"]).assert_exit(1);
-    assert!(["exit code 163", "signal 35"].iter().any(|it| said.out.contains(it)), "{said}");
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("killed by signal 35");
 }
 
 #[test]
@@ -283,27 +282,6 @@ jobs:
     let data = data.path().to_str().unwrap();
     let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).assert_exit(0);
     assert!(!said.out.contains("| mine"), "{said}");
-}
-
-#[test]
-fn the_tools_are_read_while_the_steps_before_a_cached_one_run() {
-    let place = TestDir::empty();
-    // The first step waits until the tool scan has begun and then fails, so the cached step cannot
-    // have started the scan.
-    let pipeline = r#"on: push
-jobs:
-  a:
-    runs-on: ubuntu-latest
-    steps:
-      - run: until ls "$XDG_CACHE_HOME"/steading/fingerprints/*.lock; do sleep 0.1; done; exit 7
-        timeout-minutes: 5
-      - {run: 'true', x-steading: {cache: true}}
-"#;
-    place.write("source/p.yml", pipeline);
-    let mut run = place.stead(&["run", "source/p.yml", "--source", "source", "--host-env"]);
-    let said =
-        CommandOutput::of(run.env("XDG_CACHE_HOME", place.path().join("cache")).output().unwrap());
-    said.assert_exit(1).assert_contains("exit code 7");
 }
 
 #[test]

@@ -17,7 +17,7 @@ jobs:
           curl -sS -H "Authorization: bearer $ACTIONS_ID_TOKEN_REQUEST_TOKEN" "$ACTIONS_ID_TOKEN_REQUEST_URL"
           echo; curl -sS -H "Authorization: bearer guessed" "$ACTIONS_ID_TOKEN_REQUEST_URL"
         env: {http_proxy: 'http://127.0.0.1:1'}
-      - run: echo "cached has [$ACTIONS_ID_TOKEN_REQUEST_URL$ACTIONS_ID_TOKEN_REQUEST_TOKEN]" | tee out
+      - run: echo "cached has [$ACTIONS_ID_TOKEN_REQUEST_TOKEN]" | tee out
         x-steading: {cache: {inputs: [], outputs: [out]}}
   other:
     runs-on: linux
@@ -27,12 +27,13 @@ jobs:
 "#;
 
 #[test]
-fn only_uncached_steps_with_the_permission_can_request_tokens() {
+fn only_jobs_with_the_permission_can_request_tokens() {
     let place = TestDir::empty();
     place.write("ci.yml", PIPELINE);
     let said = place.run(&["run", "ci.yml", "--verbose"]).assert_exit(0).assert_contains(NO_ISSUER);
     said.assert_contains("does not belong to a job that is running on this agent")
-        .assert_contains("cached has []")
+        .assert_contains("cached has [***]")
+        .assert_contains("not cached")
         .assert_contains("other has []");
 }
 

@@ -1,11 +1,129 @@
-//! Tests that a cached step with `network` runs in its job's network.
+//! Tests that a cached step runs in its job's network, and which connections prevent caching.
 
 use std::io::Write as _;
 use std::net::TcpListener;
 
 use steading_capabilities::skip;
 
+use super::cases::Expect::{Miss, NotCached};
+use super::cases::{CASE, Case, check};
+use super::is_not_cached;
+use crate::support::job_isolation::has_job_networks;
 use crate::support::{CommandOutput, TestDir};
+
+/// Writes two programs. `serve ADDRESS REPLY` returns once a background server listens, and prints
+/// the server's process ID. `ask ADDRESS` prints the reply. An address is a port or a socket's path.
+macro_rules! with_programs {
+    ($script:literal) => {
+        concat!(
+            r#"cat > serve <<'END'
+#!/usr/bin/env perl
+use IO::Socket; ($at, $reply) = @ARGV;
+$server = ($at =~ /^\d+$/ ? IO::Socket::INET->new(Listen => 5, LocalAddr => "127.0.0.1:$at")
+    : IO::Socket::UNIX->new(Listen => 5, Local => $at =~ s/^@/\0/r)) or die $!;
+if ($pid = fork) { print $pid; exit } close STDOUT; close STDERR;
+while ($client = $server->accept) { print $client "$reply\n"; close $client }
+END
+cat > ask <<'END'
+#!/usr/bin/env perl
+use IO::Socket; ($at) = @ARGV;
+$server = $at =~ /^\d+$/ ? IO::Socket::INET->new("127.0.0.1:$at") : IO::Socket::UNIX->new($at =~ s/^@/\0/r);
+print $server ? <$server> : "closed\n";
+END
+chmod +x serve ask
+"#,
+            $script
+        )
+    };
+}
+
+/// Each job has its own network, so the fixed ports cannot conflict.
+#[test]
+fn step_is_cached_only_if_it_contacts_its_own_servers() {
+    if !has_job_networks() {
+        return;
+    }
+    let network = r#"{"network": true}"#;
+    let tcp = with_programs!("./serve 8123 $V > pid");
+    let unix = with_programs!("./serve /tmp/db.sock $V > pid");
+    let ask_tcp = Case { setup: tcp, step: "./ask 8123 > out", expect: NotCached("8123"), ..CASE };
+    let ask_unix = Case {
+        setup: unix,
+        step: "./ask /tmp/db.sock > out",
+        expect: NotCached("db.sock"),
+        ..CASE
+    };
+    check(&[
+        Case {
+            name: "own-tcp",
+            setup: with_programs!(""),
+            step: "./ask 8123 > out; pid=$(./serve 8123 own); ./ask 8123 >> out
+                kill $pid; while kill -0 $pid 2> /dev/null; do sleep 0.02; done",
+            ..CASE
+        },
+        Case {
+            name: "own-unix",
+            setup: with_programs!(""),
+            step: "pid=$(./serve /tmp/own.sock own); ./ask /tmp/own.sock > out; rm /tmp/own.sock
+                kill $pid; while kill -0 $pid 2> /dev/null; do sleep 0.02; done",
+            ..CASE
+        },
+        Case { name: "unused", setup: tcp, step: "echo built > out", cache: network, ..CASE },
+        Case { name: "earlier-tcp", ..ask_tcp },
+        Case { name: "earlier-tcp-network", cache: network, ..ask_tcp },
+        Case { name: "earlier-unix", ..ask_unix },
+        Case { name: "earlier-unix-network", cache: network, ..ask_unix },
+        Case {
+            name: "earlier-abstract",
+            setup: with_programs!("./serve @database $V > pid"),
+            step: "./ask @database > out",
+            expect: NotCached("database"),
+            ..CASE
+        },
+        Case {
+            name: "port-opens",
+            setup: with_programs!("[ $V = 1 ] || ./serve 8123 open > pid"),
+            expect: Miss("8123"),
+            ..ask_tcp
+        },
+        Case {
+            name: "socket-opens",
+            setup: with_programs!("[ $V = 1 ] || ./serve /tmp/db.sock open > pid"),
+            expect: Miss("db.sock"),
+            ..ask_unix
+        },
+    ]);
+}
+
+/// The outside host is the test's own server, which jobs reach as `host.steading.internal`.
+#[test]
+fn network_setting_decides_about_outside_hosts() {
+    if !has_job_networks() {
+        return;
+    }
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = server.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        server.incoming().flatten().for_each(|mut client| client.write_all(b"reply").unwrap());
+    });
+    for (cache, reply, is_stored) in [
+        ("true", "reply", false),
+        ("{network: true}", "reply", true),
+        ("{network: false}", "nothing", true),
+    ] {
+        let place = TestDir::empty();
+        let steps = format!(
+            "- run: echo got $(cat < /dev/tcp/host.steading.internal/{port} || echo nothing)
+        x-steading: {{cache: {cache}}}"
+        );
+        for is_hit in [false, is_stored] {
+            let Some(output) = run(&place, &steps, &[]) else { return };
+            let output = output.assert_contains(&format!("a | got {reply}\n")).to_string();
+            assert_eq!(output.contains("1 cached"), is_hit, "{cache}: {output}");
+            assert_eq!(is_not_cached(&output, &port.to_string()), !is_stored, "{cache}: {output}");
+        }
+    }
+}
 
 #[test]
 fn step_uses_the_jobs_network_and_is_cached_while_the_host_opens_ports() {
@@ -37,24 +155,6 @@ fn step_uses_the_jobs_network_and_is_cached_while_the_host_opens_ports() {
         .assert_contains("a | same resolver");
     let second = run(&place, &steps, &["--forward-port", &port.to_string()]).unwrap();
     second.assert_contains("1 cached");
-}
-
-#[test]
-fn step_reaches_the_jobs_server_and_is_not_cached() {
-    let place = TestDir::empty();
-    let steps = "- run: |
-          mkfifo $RUNNER_TEMP/ready
-          perl -MIO::Socket::INET -e '
-            $server = IO::Socket::INET->new(Listen => 1, LocalAddr => q(127.0.0.1)) or die;
-            print $server->sockport; close STDOUT;
-            while ($client = $server->accept) { print $client qq(reply\\n); close $client }' > $RUNNER_TEMP/ready 2> /dev/null &
-          cat $RUNNER_TEMP/ready > port
-      - run: echo server sent $(cat < /dev/tcp/127.0.0.1/$(cat port))
-        x-steading: {cache: {network: true, inputs: [port], outputs: ['?out']}}";
-    let Some(output) = run(&place, steps, &[]) else { return };
-    output
-        .assert_contains("a | server sent reply")
-        .assert_contains("could depend on a server that a job started");
 }
 
 #[test]

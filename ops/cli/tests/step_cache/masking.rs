@@ -2,12 +2,8 @@
 
 use std::process::Stdio;
 
-use crate::support::{CommandOutput, TestDir};
-
-fn run(place: &TestDir) -> CommandOutput {
-    let words = ["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"];
-    CommandOutput::of(place.stead(&words).output().unwrap())
-}
+use super::{is_not_cached, run};
+use crate::support::TestDir;
 
 /// These unusual steps must finish promptly and be cached. They print no secrets, and no step reads
 /// the files that they leave outside their outputs.
@@ -21,7 +17,6 @@ fn unusual_steps_finish_and_replay_the_same_output() {
 jobs:
   a:
     runs-on: ubuntu-latest
-    env: {DEPLOY: hunter2222}
     steps:
       - run: |
           echo ::add-mask::hunter2222
@@ -33,6 +28,7 @@ jobs:
         run: perl -e 'for (1..3000) { mkdir "d"; chdir "d" }'
         x-steading: {cache: {inputs: [], outputs: ['?out']}}
       - name: home
+        env: {DEPLOY: hunter2222}
         run: sh ~/x/tell.sh
         x-steading: {cache: true}
       - name: stopped
@@ -93,9 +89,10 @@ jobs:
         x-steading: {cache: true}
 ",
     );
-    run(&place).assert_exit(0).assert_contains("the step writes outside the workspace");
-    let said = run(&place).assert_exit(0).assert_contains("the step writes outside the workspace");
-    assert!(!format!("{}{}", said.out, said.err).contains("at-tok-"), "{said}");
+    for _ in 0..2 {
+        let output = run(&place).assert_exit(0).to_string();
+        assert!(is_not_cached(&output, "mask") && !output.contains("at-tok-"), "{output}");
+    }
 }
 
 #[test]
@@ -141,7 +138,7 @@ jobs:
 }
 
 #[test]
-fn a_link_that_is_called_like_an_excluded_folder_is_searched_too() {
+fn symlink_named_like_an_excluded_directory_is_searched_for_secrets() {
     let job = "on: push
 jobs:
   a:

@@ -1,11 +1,12 @@
 //! Tests that caching a step does not change how the step reads and writes files outside the
 //! workspace.
 
+use super::{run_with, write};
 use crate::support::{CommandOutput, TestDir};
 
 /// Named scenarios with three scripts each: the setup, the step under test, and a final step that
 /// prints the outcome.
-const SCENARIOS: [(&str, [&str; 3]); 62] = [
+const SCENARIOS: [(&str, [&str; 3]); 60] = [
     ("closed", ["mkdir d; echo a > d/a; chmod 555 d", "chmod 755 d; rm d/a", "ls d; echo end"]),
     (
         "path",
@@ -35,7 +36,7 @@ const SCENARIOS: [(&str, [&str; 3]); 62] = [
     ("home", ["echo x > ~/.settings", "sh settings.sh > out", "cat out; rm ~/.settings"]),
     ("letters", ["echo", "printf 'ä' | LANG=C wc -m > out", "cat out"]),
     ("tools", ["echo", "for t in tools/*; do sh $t; done > out", "cat out"]),
-    // Without root, only an uncached step has the directory with the stub that blocks `sudo`.
+    // Without root, `PATH` has a directory whose name depends on the data directory.
     (
         "env",
         [
@@ -93,19 +94,12 @@ const SCENARIOS: [(&str, [&str; 3]); 62] = [
     ),
     ("login", ["mkdir -p ~/.aws; echo token > ~/.aws/t", "cat ~/.aws/t > out", "cat out"]),
     ("spaces", ["touch ~/' y '; rm -rf ~/.local", "ls ~ > out", "cat out"]),
-    (
-        "docker",
-        [
-            "echo x > ~/f; echo \"F=$HOME/f\" >> $GITHUB_ENV # docker login",
-            "cat $F > out",
-            "cat out",
-        ],
-    ),
+    ("docker", ["echo x > ~/f; echo \"F=$HOME/f\" >> $GITHUB_ENV", "cat $F > out", "cat out"]),
     (
         "packages",
         [
             "mkdir -p ~/.cargo/registry/a; echo package > ~/.cargo/registry/a/b",
-            "it=registry; cat \"$HOME\"/.cargo/$it/a/b > out # as cargo does",
+            "it=registry; cat \"$HOME\"/.cargo/$it/a/b > out",
             "cat out",
         ],
     ),
@@ -204,14 +198,6 @@ const SCENARIOS: [(&str, [&str; 3]); 62] = [
         ],
     ),
     (
-        "network",
-        [
-            "echo",
-            "getent hosts none.invalid || true; [ ! -d /steading ] && echo there > out",
-            "cat out",
-        ],
-    ),
-    (
         "deep",
         [
             "mkdir -p ../kit/bin ../kit/lib/sh; \
@@ -230,15 +216,6 @@ const SCENARIOS: [(&str, [&str; 3]); 62] = [
         ],
     ),
     ("dot", ["echo x > /tmp/dep.1.2", "make dep > out || echo none > out", "cat out"]),
-    (
-        "skips",
-        [
-            "echo",
-            "(exec 3<> /dev/tcp/127.0.0.1/9) 2> /dev/null || true; \
-             [ ! -d /steading ] && echo there > out || echo none > out",
-            "cat out",
-        ],
-    ),
     (
         "wrapper",
         [
@@ -335,15 +312,12 @@ fn cached_step_behaves_like_an_uncached_step() {
              V = 1.2\ndep:\n\t@cat /tmp/dep.$(V)\n\
              guarded:\n\t@[ -f .git/index ] && git log -1 --format=%s || echo none\n",
         );
-        place.write(
-            "src/guarded.sh",
-            "# for cargo\n[ -f .git/HEAD ] && git log -1 --format=%s || echo none\n",
-        );
+        place.write("src/guarded.sh", "[ -f .git/HEAD ] && git log -1 --format=%s || echo none\n");
         place.write(
             "src/hook.sh",
-            "# for cargo\n[ ! -d .git ] || { mkdir -p .git/hooks; echo mine > .git/hooks/mine; }\n",
+            "[ ! -d .git ] || { mkdir -p .git/hooks; echo mine > .git/hooks/mine; }\n",
         );
-        place.write("src/ask.sh", "# for cargo\nprogram=gi; ${program}t log -1 --format=%s\n");
+        place.write("src/ask.sh", "program=gi; ${program}t log -1 --format=%s\n");
         place.write("src/settings.sh", "cat $HOME/.set* || echo none\n");
         place.write("src/.github/workflows/name.sh", "echo on ${GITHUB_REF_NAME-none}\n");
         place.write("src/tools/one", "echo on ${GITHUB_REF_NAME-none}\n");
@@ -389,23 +363,20 @@ fn cached_step_behaves_like_an_uncached_step() {
 }
 
 #[test]
-fn pnpm_reading_the_event_file_gets_a_caching_hint() {
+fn event_payload_is_an_input_like_any_other_file() {
     let place = TestDir::empty();
-    place.write("src/node_modules/pnpm", "cat ${GITHUB_EVENT_PATH-/dev/null}");
-    let run = |first: &str| {
-        let cache = "x-steading: {cache: {inputs: ['**'], outputs: ['?out'], isolation: optional}}";
-        let steps = format!("{{uses: actions/checkout@v6}}, {{run: '{first}sh */pnpm', {cache}}}");
-        place
-            .write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
-        place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).assert_exit(0)
-    };
-    run("").assert_contains("pnpm 9 and Yarn 4 read it at startup");
-    run("unset GITHUB_EVENT_PATH; ");
-    run("unset GITHUB_EVENT_PATH; ").assert_contains("1 cached");
+    write(
+        &place,
+        "- {run: grep -c heads/main $GITHUB_EVENT_PATH || true, x-steading: {cache: true}}",
+    );
+    let run = |git_ref| run_with(&place, &["--ref", git_ref]).assert_exit(0);
+    run("main").assert_contains("a | 1");
+    run("main").assert_contains("a | 1").assert_contains("1 cached");
+    run("topic").assert_contains("a | 0");
 }
 
 #[test]
-fn a_step_that_names_the_event_or_its_outputs_by_an_expression_finds_them() {
+fn expressions_for_the_event_and_output_files_work_in_cached_steps() {
     let place = TestDir::empty();
     for cache in ["true", "{inputs: [none], outputs: ['?out']}"] {
         let job = format!(
@@ -420,15 +391,12 @@ jobs:
         x-steading: {{cache: {cache}}}"
         );
         place.write("ci.yml", job);
-        place
-            .run(&["run", "ci.yml"])
-            .assert_exit(0)
-            .assert_contains("use `$GITHUB_OUTPUT` instead");
+        place.run(&["run", "ci.yml"]).assert_exit(0);
         place.run(&["run", "ci.yml", "--ref", "bad"]).assert_exit(1).assert_contains("exit code 7");
     }
     // A variable that changes on every run does not affect the cache key of a step that never
     // refers to it.
-    let job = "{runs-on: host, steps: [{run: 'echo >out', x-steading: {cache: {inputs: [none], outputs: [out], isolation: optional}}}]}";
+    let job = "{runs-on: host, steps: [{run: 'echo >out', x-steading: {cache: {inputs: [none], outputs: [out]}}}]}";
     place.write(
         "ci.yml",
         format!("on: push\nenv: {{ALL: '${{{{ toJSON(github) }}}}'}}\njobs: {{a: {job}}}"),
@@ -443,7 +411,7 @@ jobs:
 fn cache_hit_keeps_a_one_second_gap_between_rewrites() {
     let place = TestDir::empty();
     place.write("src/a", "");
-    let cache = "x-steading: {cache: {inputs: [a], outputs: [out], isolation: optional}}";
+    let cache = "x-steading: {cache: {inputs: [a], outputs: [out]}}";
     let steps = [
         "{uses: actions/checkout@v6}",
         &format!("{{run: echo 1 > out, {cache}}}"),

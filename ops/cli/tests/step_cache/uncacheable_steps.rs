@@ -1,107 +1,107 @@
 //! Tests that a step with `cache: true` behaves as it would without caching, even if the step turns
 //! out to be uncacheable.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::support::{CommandOutput, TestDir, wait_for};
+use super::cases::Expect::NotCached;
+use super::cases::{CASE, Case, check};
+use super::{command, is_stored, run, write};
+use crate::support::{CommandOutput, TestDir, job_visible_dir, wait_for};
 
-/// The first three steps are uncacheable, and print `works` each time they execute. Each is tried
-/// in the sandbox only in the first run, even if the sources change later.
 #[test]
-fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
-    let place = TestDir::empty();
-    // The step starts its server only inside the sandbox, so it never takes a host port from other
-    // tests.
-    write(
-        &place,
-        "- run: echo works; mkdir -p ~/.local/bin; echo 'echo installed' > ~/.local/bin/tool
-        x-steading: {cache: true}
-      - run: echo works; echo written > ${{ runner.temp }}/a
-        x-steading: {cache: true}
-      - run: |
-          echo works
-          if [ -d /steading ]; then perl -MIO::Socket::INET -e '
-            $it = IO::Socket::INET->new(Listen => 1, LocalAddr => \"127.0.0.1:8080\") or die; sleep 1000' &
-          fi
-        x-steading: {cache: true}
-      - name: tidy
-        run: echo x > $RUNNER_TEMP/b; mv $RUNNER_TEMP/b .; (cd; mkdir -p .cache; echo x > .cache/b)
-        x-steading: {cache: true}
-      - run: sh ~/.local/bin/tool; cat $RUNNER_TEMP/a",
-    );
-    for (source, times, cached) in [("one", 6, false), ("one", 3, true), ("two", 3, false)] {
-        place.write("src/a.c", source);
-        let said = run(&place)
-            .assert_exit(0)
-            .assert_contains("a | installed")
-            .assert_contains("a | written");
-        let said = said
-            .assert_contains("the step writes outside the workspace (`~/.local/bin/tool`)")
-            .assert_contains("the step writes outside the workspace (`$RUNNER_TEMP/a`)")
-            .assert_contains(
-                "the step leaves a server running (listening on 8080) that later steps may use",
-            );
-        let all = format!("{}{}", said.out, said.err);
-        assert_eq!(all.matches("a | works").count(), times, "{said}");
-        let tidy = all.lines().find(|line| line.contains("tidy …")).unwrap();
-        assert_eq!(tidy.ends_with("(cached)"), cached, "{said}");
+fn uncacheable_step_has_its_usual_effects() {
+    check(&[
+        Case {
+            name: "masks",
+            step: "echo ::add-mask::hunter22; echo made | tee ~/a > out",
+            check: "cat ~/a out; echo hunter22",
+            expect: NotCached("mask"),
+            ..CASE
+        },
+        // The process starts programs and opens files after its step has finished.
+        Case {
+            name: "leftover",
+            setup: "echo $V > data",
+            step: "(until [ -e go ]; do sleep 0.02; done; cp data tmp; mv tmp out) &> /dev/null &",
+            check: "touch go; until [ -e out ]; do sleep 0.02; done; cat out",
+            expect: NotCached("running"),
+            ..CASE
+        },
+        Case {
+            name: "daemon",
+            step: "setsid sh -c 'until [ -e go ]; do sleep 0.02; done; ls go > tmp; mv tmp out' &> /dev/null &",
+            check: "touch go; until [ -e out ]; do sleep 0.02; done; cat out",
+            expect: NotCached("running"),
+            ..CASE
+        },
+        // A process of an earlier step changes a file after the cached step has read it.
+        Case {
+            name: "raced",
+            setup: "echo one > data
+                (until [ -e out ]; do sleep 0.02; done; echo two > data) &> /dev/null &",
+            step: "cp data out; until grep -q two data; do sleep 0.02; done",
+            expect: NotCached("`data`"),
+            ..CASE
+        },
+    ]);
+}
+
+/// Each step counts its executions in a file that outlives the job.
+#[test]
+fn step_executes_exactly_once_whatever_happens() {
+    let scripts = [
+        "exit 3",
+        "kill -KILL $$",
+        "echo ::add-mask::hunter22",
+        "echo a=b >> $GITHUB_STATE",
+        "sleep 600 &> /dev/null &",
+        "mkfifo pipe ~/pipe",
+        "git status",
+        "echo Read-only file system; echo Network is unreachable; exit 1",
+        "echo more > /dev/full",
+        "cd ..; rm -r $GITHUB_WORKSPACE; mkdir $GITHUB_WORKSPACE",
+    ];
+    for cache in ["true", "{inputs: [a.c], outputs: [missing], strict: true, network: true}"] {
+        let (place, shared) = (TestDir::empty(), job_visible_dir());
+        let count = shared.path().join("count");
+        let steps = scripts.iter().enumerate().map(|(index, script)| {
+            format!(
+                "- run: echo {index} >> {}; {script}
+        continue-on-error: true
+        x-steading: {{cache: {cache}}}",
+                count.display()
+            )
+        });
+        write(&place, &Vec::from_iter(steps).join("\n      "));
+        let output = run(&place).assert_exit(0);
+        let once = String::from_iter((0..scripts.len()).map(|index| format!("{index}\n")));
+        assert_eq!(std::fs::read_to_string(count).unwrap(), once, "{output}");
     }
 }
 
-/// These steps behave differently inside the sandbox, so the test can see whether a discarded
-/// sandbox attempt had any effect.
 #[test]
-fn discarded_sandbox_attempt_has_no_effect() {
+fn failed_step_is_not_cached_and_leaves_its_files() {
     let place = TestDir::empty();
     write(
         &place,
-        "- id: told
-        run: |
-          if [ -d /steading ]; then
-            echo '::set-output name=release::no'
-            echo '::error::it is none'
-            echo '::stop-commands::until-then'
-          fi
-          echo x > $RUNNER_TEMP/told
-          echo '::set-output name=built::yes'
+        "- run: echo report > $RUNNER_TEMP/report; echo log > log; exit 1
+        continue-on-error: true
         x-steading: {cache: true}
-      - run: echo 'told ${{ steps.told.outputs.built }}${{ steps.told.outputs.release }}.'
-      - continue-on-error: true
-        run: echo it failed > $RUNNER_TEMP/report; exit 1
-        x-steading: {cache: true}
-      - run: cat $RUNNER_TEMP/report
-      - run: if [ -d /steading ]; then echo 'mkdir /opt/x - Read-only file system'; exit 1; fi
-        x-steading: {cache: true}
-      - run: echo $HOME/.local/bin >> $GITHUB_PATH
-        x-steading: {cache: true}
-      - run: 'case :$PATH: in *:$HOME/.local/bin:*) echo at home;; esac'
-      - run: echo found > $RUNNER_TEMP/fetched
-        x-steading: {cache: {network: true}}
-      - run: cat $RUNNER_TEMP/fetched || true",
+      - run: echo left $(cat $RUNNER_TEMP/report log)",
     );
-    let said = run(&place)
-        .assert_exit(0)
-        .assert_contains("told yes.")
-        .assert_contains("it failed")
-        .assert_contains("at home");
-    let said = said
-        .assert_contains("| warning: not cached: the step writes")
-        .assert_contains("from the step. Later steps may be missing");
-    let counted =
-        |said: &CommandOutput| said.out.lines().filter(|line| line.contains("it is none")).count();
-    assert_eq!(counted(&said), 1, "the log has it, the list of errors does not: {said}");
-    run(&place)
-        .assert_exit(0)
-        .assert_contains("told yes.")
-        .assert_contains("at home")
-        .assert_contains("| found");
+    for _ in 0..2 {
+        run(&place)
+            .assert_exit(0)
+            .assert_contains("a | left report log")
+            .assert_contains("3 executed");
+    }
 }
 
 #[test]
-fn a_step_may_be_written_in_the_python_of_pyenv() {
+fn shell_may_be_a_version_managers_shim() {
     let place = TestDir::empty();
     let python = place.write(".pyenv/versions/3.9/bin/python", "#!/bin/sh\nexec sh \"$@\"\n");
     let shim = format!("#!/bin/sh\nexec {} \"$@\"\n", python.display());
@@ -119,102 +119,7 @@ fn a_step_may_be_written_in_the_python_of_pyenv() {
 }
 
 #[test]
-fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
-    let place = TestDir::empty();
-    let program = |path: &str, text: &str| {
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(place.write(path, format!("#!/bin/sh\n{text}\n")), mode).unwrap();
-    };
-    for version in ["3.9.2", "3.9.10"] {
-        program(&format!(".pyenv/versions/{version}/bin/python3"), &format!("echo is {version}"));
-    }
-    program(".pyenv/shims/python3", "echo asks pyenv");
-    place.write("src/.python-version", "3.9\n");
-    place.write("src/old/.python-version", "3.9.2\n");
-    place.write("src/new/a.py", "# pyenv install\n");
-    place.write("src/same/.python-version", "3.9.10\n");
-    place.write("src/linked/a.py", "");
-    let link = place.path().join("src/linked/.python-version");
-    std::os::unix::fs::symlink("../old/.python-version", link).unwrap();
-    let steps = [
-        ("working-directory: new, run: python3", "is 3.9.10"),
-        ("working-directory: old, run: python3", "is 3.9.2"),
-        ("env: {PYENV_VERSION: '3'}, run: python3", "is 3.9.10"),
-        ("env: {PYENV_VERSION: '3.8'}, run: python3", "asks pyenv"),
-        (
-            "env: {PYENV_VERSION: '3.8'}, run: 'echo $PATH | grep shims || echo is left to uv'",
-            "is left to uv",
-        ),
-        ("working-directory: new, run: PYENV_VERSION=3.9.2 python3", "asks pyenv"),
-        ("working-directory: new, run: cd ../old; python3", "asks pyenv"),
-        ("run: cd o*; python3", "asks pyenv"),
-        ("working-directory: old, run: cd ..; python3", "asks pyenv"),
-        ("working-directory: same, run: cd ..; python3", "is 3.9.10"),
-        ("working-directory: linked, run: python3", "asks pyenv"),
-        ("working-directory: new, run: cat a.py; python3", "is 3.9.10"),
-    ];
-    write(
-        &place,
-        &steps.map(|it| format!("- {{{}, x-steading: {{cache: true}}}}", it.0)).join("\n      "),
-    );
-    let path = format!("{}/.pyenv/shims:/usr/bin:/bin", place.path().display());
-    let mut command = command(&place);
-    command.env("PATH", path).env("PYENV_ROOT", place.path().join(".pyenv"));
-    let said = CommandOutput::of(command.output().unwrap())
-        .assert_exit(0)
-        .assert_contains("pyenv has no installed version that matches `3.8`");
-    let lines = said.out.lines().filter_map(|line| line.strip_prefix("a | "));
-    let says: Vec<&str> =
-        lines.filter(|it| it.starts_with("is ") || it.starts_with("asks ")).collect();
-    assert_eq!(says, steps.map(|it| it.1), "{said}");
-}
-
-#[test]
-fn a_step_that_waits_for_its_own_server_is_cached_and_one_that_sees_nothing_is_warned() {
-    let place = TestDir::empty();
-    // The script connects to its own server before and after the server listens, and then to the
-    // port given as an argument.
-    let serves = "use IO::Socket::INET;
-$own = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Proto => 'tcp') or die;
-sub ask { IO::Socket::INET->new(qq(127.0.0.1:$_[0])) }
-ask($own->sockport) and die for 1..50; $own->listen(1); ask($own->sockport) or die;
-print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
-    place.write("src/serves.pl", serves);
-    let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = database.local_addr().unwrap().port();
-    write(&place, &format!("- {{run: perl serves.pl {port}, x-steading: {{cache: true}}}}"));
-    CommandOutput::of(
-        command(&place).args(["--forward-port", &port.to_string()]).output().unwrap(),
-    )
-    .assert_exit(0)
-    .assert_contains("the step tried to use the network, which `cache: true` does not allow")
-    .assert_contains(&format!("a | found {port}"));
-    // Make the step's own server use the same port as the listener outside the sandbox.
-    place.write(
-        "src/serves.pl",
-        serves.replace("LocalAddr", &format!("LocalPort => {port}, LocalAddr")),
-    );
-    write(
-        &place,
-        "- run: perl serves.pl 9; echo > /tmp/sorted.$$
-        x-steading: {cache: true}
-      - run: mkdir -m 700 out
-      - run: mkdir -p out; echo 2 > out/n
-        x-steading: {cache: {inputs: [web/src], outputs: [out/n]}}
-      - run: echo $(stat -c 'mode %a of' out) $(cat out/n)",
-    );
-    let warning =
-        "| warning: the step ran without input files because `inputs` matched nothing: `web/src`";
-    run(&place).assert_exit(0).assert_contains(warning).assert_contains("a | mode 700 of 2");
-    run(&place)
-        .assert_exit(0)
-        .assert_contains(warning)
-        .assert_contains("a | mode 700 of 2")
-        .assert_contains("2 cached");
-}
-
-#[test]
-fn sandbox_paths_do_not_leak_and_host_home_is_visible() {
+fn step_uses_the_hosts_tools_and_home_with_host_env() {
     let place = TestDir::empty();
     let rustc = place.write(".cargo/bin/rustc", "#!/bin/sh\n");
     std::fs::set_permissions(&rustc, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -230,10 +135,7 @@ fn sandbox_paths_do_not_leak_and_host_home_is_visible() {
     let path = format!("{}:/usr/bin:/bin", rustc.parent().unwrap().display());
     let mut command = command(&place);
     command.arg("--host-env").env("PATH", path).env("HOME", place.path().join("home"));
-    CommandOutput::of(command.output().unwrap())
-        .assert_exit(0)
-        .assert_contains("passes the path of a rustup toolchain")
-        .assert_contains("a | strict");
+    CommandOutput::of(command.output().unwrap()).assert_exit(0).assert_contains("a | strict");
 }
 
 /// A setup script that creates files, mostly outside the workspace. Each entry of `FINDS` is a
@@ -270,7 +172,7 @@ const FINDS: [(&str, &str, &str); 16] = [
 ];
 
 #[test]
-fn a_step_finds_what_it_would_without_a_cache() {
+fn step_finds_the_same_files_as_without_a_cache() {
     let says = |cache: &str, outputs: &str| {
         let place = TestDir::empty();
         place.write("src/app.config", "echo built for ${GITHUB_REF_NAME-dev}\n");
@@ -309,46 +211,35 @@ fn a_step_finds_what_it_would_without_a_cache() {
 }
 
 #[test]
-fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
+fn step_finds_every_program_on_path() {
     let place = TestDir::empty();
-    place.write("env/lib/a", "");
-    for path in ["env/bin/linter", "env/bin/uniq", "env/bin/both", "first/both", "npm/lib/x.js"] {
+    for path in ["env/bin/linter", "env/bin/uniq", "npm/lib/x.js"] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(place.write(path, "#!/bin/sh\nexit 3\n"), mode).unwrap();
     }
     place.write("npm/bin/a", "");
-    place.write("env/lib/cmake/a", "");
-    for (link, to) in [("first/tsc", "../npm/bin/tsc"), ("npm/bin/tsc", "../lib/x.js")] {
+    for (link, to) in [("env/bin/tsc", "../../npm/bin/tsc"), ("npm/bin/tsc", "../lib/x.js")] {
         std::os::unix::fs::symlink(to, place.path().join(link)).unwrap();
     }
-    let root = place.path().display();
-    let tools = format!("{{tools: [{root}/env]}}");
-    for (name, cache, code, is_missed) in [
-        ("lin''ter", "true", 3, true),
-        // Listing the directory under `tools`, as the warning suggests, takes effect immediately.
-        ("lin''ter", &tools, 3, false),
-        // A second `uniq` exists later on `PATH`, in the system directories.
-        ("un''iq", "true", 3, true),
-        ("bo''th", "true", 3, false),
-        ("t''s''c", "true", 3, true),
-        ("tsc", "true", 3, false),
-        ("lin''ter${cmake}", "true", 3, false),
-        // The warning appears on every run, because the result is not cached.
-        ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
-        ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
-        ("nobodys", "true", 0, false),
-    ] {
-        let test = format!("! command -v {name} || {name} || c=$?; echo ends ${{c-0}}");
-        write(&place, &format!("- run: \"{test}\"\n        x-steading: {{cache: {cache}}}"));
-        let path = format!("{root}/first:{root}/env/bin:/usr/bin:/bin");
-        let said = CommandOutput::of(command(&place).env("PATH", path).output().unwrap());
-        let said = said.assert_exit(0).assert_contains(&format!("a | ends {code}")).to_string();
-        assert_eq!(said.contains("looks for the program"), is_missed, "{said}");
+    for cache in ["true", "{inputs: ['*'], outputs: ['?a']}"] {
+        let script =
+            "for it in linter uniq tsc absent; do c=0; ! type $it >&2 || $it || c=$?; s+=$c; done";
+        write(
+            &place,
+            &format!("- run: {script}; echo codes $s\n        x-steading: {{cache: {cache}}}"),
+        );
+        let path = format!("{}/env/bin:/usr/bin:/bin", place.path().display());
+        for summary in ["2 executed", "1 cached"] {
+            CommandOutput::of(command(&place).env("PATH", &path).output().unwrap())
+                .assert_exit(0)
+                .assert_contains("a | codes 3330")
+                .assert_contains(summary);
+        }
     }
 }
 
 /// Earlier steps leave browsers, toolchains and keys in the home directory. The cached steps
-/// neither receive nor request those files.
+/// do not use those files.
 #[test]
 fn unrelated_files_in_home_do_not_cause_cache_misses() {
     let place = TestDir::empty();
@@ -370,7 +261,7 @@ fn unrelated_files_in_home_do_not_cause_cache_misses() {
 }
 
 #[test]
-fn a_step_finds_which_yarn_was_chosen() {
+fn step_reads_a_tool_version_from_the_home_directory() {
     let place = TestDir::empty();
     write(
         &place,
@@ -382,31 +273,13 @@ fn a_step_finds_which_yarn_was_chosen() {
     run(&place).assert_exit(0).assert_contains("1 cached");
 }
 
-/// A step with network access is never run twice, because network effects cannot be undone. Its
-/// first sandbox must therefore contain every path that its script names.
 #[test]
-fn a_step_with_the_network_runs_once() {
-    let place = TestDir::empty();
-    write(
-        &place,
-        "- run: mkdir ../sdk; truncate -s 200M ../sdk/it; echo 1.2 > ../sdk/version
-      - run: if [ -e ../sdk/version ]; then cp ../sdk/version out; else echo none > out; fi
-        x-steading: {cache: {network: true}}
-      - run: echo of $(cat out)
-      - continue-on-error: true
-        run: echo published; echo 1.2 > ~/.published; exit 1
-        x-steading: {cache: {network: true}}",
-    );
-    let said = run(&place).assert_exit(0).assert_contains("a | of 1.2");
-    assert_eq!(said.out.matches("a | published").count(), 1, "{said}");
-}
-
-#[test]
-fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
+fn result_with_a_value_that_a_later_step_masks_is_not_kept() {
     // The secret reaches the result through an output file and a step output, through the step's
     // environment, or as a file name.
     let tells = "cp a.env out.env; echo \"t=$(cat a.env)\" >> $GITHUB_OUTPUT";
-    let steps = [(tells, ""), ("test -n $T", "echo T=$(cat a.env) >> $GITHUB_ENV; rm a.env")];
+    let steps =
+        [(tells, ""), ("echo $T > out.env", "echo T=$(cat a.env) >> $GITHUB_ENV; rm a.env")];
     let steps = [&steps[..], &[("touch $(cat a.env)", "")]].concat();
     for (((step, before), mask), is_kept) in steps.iter().flat_map(|step| {
         [((step, "true"), true), ((step, "echo \"::add-mask::token-$((12345678 * 91))\""), false)]
@@ -424,14 +297,12 @@ fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
         );
         write(&place, &steps);
         run(&place).assert_exit(0);
-        let mut search = Command::new("grep");
-        search.args(["-rqF", "token-1123456698", "data"]).current_dir(place.path());
-        assert_eq!(search.status().unwrap().success(), is_kept, "{step}: {mask}");
+        assert_eq!(is_stored(&place, "token-1123456698"), is_kept, "{step}: {mask}");
     }
 }
 
 #[test]
-fn what_the_source_has_may_be_masked() {
+fn masking_a_value_from_the_source_does_not_prevent_caching() {
     let place = TestDir::empty();
     write(
         &place,
@@ -461,9 +332,7 @@ jobs:
 ",
     );
     place.stead(&["run", "src/ci.yml", "--data-dir", "data"]).output().unwrap();
-    let mut search = Command::new("grep");
-    search.args(["-rqF", "token-1123456698", "data"]).current_dir(place.path());
-    assert!(!search.status().unwrap().success());
+    assert!(!is_stored(&place, "token-1123456698"));
 }
 
 #[test]
@@ -482,7 +351,7 @@ fn masked_result_shared_with_an_artifact_is_not_kept() {
 }
 
 #[test]
-fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
+fn cancelled_job_that_masks_a_value_keeps_its_earlier_results() {
     let place = TestDir::empty();
     let first = "- {name: first, run: echo made, x-steading: {cache: true}}";
     // Mask a long word. A short value can match the stored result by chance: `it` is `6974` in hex,
@@ -500,20 +369,4 @@ fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
         all.lines().any(|it| it.contains("first") && it.ends_with("(cached)")),
         "{cancelled}{said}"
     );
-}
-
-fn write(place: &TestDir, steps: &str) {
-    place.write("src/a.c", "");
-    let job = format!(
-        "runs-on: ubuntu-latest\n    steps:\n      - uses: actions/checkout@v6\n      {steps}\n"
-    );
-    place.write("ci.yml", format!("on: push\njobs:\n  a:\n    {job}"));
-}
-
-fn run(place: &TestDir) -> CommandOutput {
-    CommandOutput::of(command(place).output().unwrap())
-}
-
-fn command(place: &TestDir) -> Command {
-    place.stead(&["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"])
 }

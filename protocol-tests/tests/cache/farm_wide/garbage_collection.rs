@@ -12,7 +12,7 @@ use steading_model::DigestFunction;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::wait_for;
 
-use super::{can_sandbox, submit};
+use super::{can_cache_steps, submit};
 use crate::STEAD;
 
 const PIPELINE: &str = r#"on: push
@@ -40,7 +40,7 @@ const ACTION: &str = "runs: {using: composite, steps: [{run: echo greetings, she
 
 #[test]
 fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
-    if !can_sandbox() {
+    if !can_cache_steps() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 3);

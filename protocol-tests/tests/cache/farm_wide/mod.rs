@@ -23,14 +23,9 @@ fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
     serde_json::from_slice(&out.stdout).expect("a summary")
 }
 
-/// Returns whether this machine can sandbox cached steps, and reports a skip if it cannot.
-pub(crate) fn can_sandbox() -> bool {
-    let words = "--user --map-root-user --mount --pid --net --fork true".split(' ');
-    let can_sandbox = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());
-    if !can_sandbox {
-        skip("namespaces", "steps are not isolated here, and no result is kept");
-    }
-    can_sandbox
+/// Returns whether this machine can observe cached steps, and reports a skip if it cannot.
+pub(crate) fn can_cache_steps() -> bool {
+    steading_agent::observation_support().inspect_err(|why| skip("step-cache", why)).is_ok()
 }
 
 fn has_program(program: &str) -> bool {

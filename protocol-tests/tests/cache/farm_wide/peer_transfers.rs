@@ -91,7 +91,7 @@ fn new_agents_fetch_from_peers_and_tolerate_peer_and_leader_failures() {
 
 #[test]
 fn agent_advertises_existing_blobs_once_a_job_uses_them() {
-    if !super::can_sandbox() {
+    if !super::can_cache_steps() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);

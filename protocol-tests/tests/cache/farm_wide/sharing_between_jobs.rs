@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use steading_protocol_tests::test_cluster::Cluster;
 use steading_protocol_tests::test_farm::wait_for;
 
-use super::{can_sandbox, has_program, submit};
+use super::{can_cache_steps, has_program, submit};
 use crate::STEAD;
 
 /// Number of cached steps per run. For a larger version, see `steading-bench once`: ten agents,
@@ -18,8 +18,8 @@ const STEPS: usize = 8;
 const RUNS: usize = 4;
 
 #[test]
-fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
-    if !can_sandbox() {
+fn simultaneous_identical_steps_execute_once_although_the_leader_dies() {
+    if !can_cache_steps() {
         return;
     }
     let mut cluster = Cluster::without_agents(STEAD, 3);
@@ -61,11 +61,11 @@ fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
 
 #[test]
 fn the_next_step_runs_while_a_result_waits_to_be_uploaded() {
-    if !can_sandbox() {
+    if !can_cache_steps() {
         return;
     }
-    // Each step sleeps until the test kills the process, because a signal is the only way to reach
-    // into the sandbox.
+    // Each step sleeps until the test kills the process. Waiting for a file would make that file an
+    // input that changes while the step runs.
     let [first, next] = [601, 602].map(|it| format!("sleep {it}.{}", std::process::id()));
     let cache = "x-steading: {cache: {inputs: [], outputs: [out]}}";
     let steps = format!(
@@ -105,8 +105,8 @@ jobs:
 ";
 
 #[test]
-fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
-    if !can_sandbox() {
+fn miss_is_explained_by_an_agent_that_never_ran_the_step() {
+    if !can_cache_steps() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -116,12 +116,12 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
     let payload = payload.display().to_string();
     for (run, (git_ref, change, want)) in [
         ("main", None, None),
-        ("main", Some(("b.c", "b2")), Some("the input `b.c`")),
+        ("main", Some(("b.c", "b2")), Some("`b.c`")),
         // A new branch is first compared with the default branch, and afterwards with its own
         // previous run.
-        ("topic", Some(("a.c", "a2")), Some("the input `a.c`")),
-        ("topic", Some(("c.c", "c")), Some("the input `c.c`")),
-        ("main", Some(("c.c", "c2")), Some("the inputs `a.c` and `c.c`")),
+        ("topic", Some(("a.c", "a2")), Some("`a.c`")),
+        ("topic", Some(("b.c", "b3")), Some("`b.c`")),
+        ("main", Some(("a.c", "a3")), Some("`a.c`")),
     ]
     .into_iter()
     .enumerate()
@@ -145,8 +145,8 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
 }
 
 #[test]
-fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
-    if !can_sandbox() {
+fn step_that_a_run_skipped_is_compared_with_an_earlier_run() {
+    if !can_cache_steps() {
         return;
     }
     let check = "      - {run: cat a.h, if: vars.QUICK != 'yes', x-steading: {cache: {inputs: [a.h], outputs: []}}}\n";
@@ -161,13 +161,13 @@ fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
         let told = cluster.stead(&["explain", &(run + 1).to_string()]);
         let why = Vec::from_iter(told.split("cache miss: ").skip(1));
         assert_eq!(why.len(), run.min(1), "{told}");
-        assert!(why.iter().all(|it| it.starts_with(&format!("the input `{file}`"))), "{told}");
+        assert!(why.iter().all(|it| it.starts_with(&format!("`{file}`"))), "{told}");
     }
 }
 
 #[test]
-fn in_a_row_of_hits_a_step_that_changed_is_executed_and_so_is_what_reads_its_output() {
-    if !can_sandbox() {
+fn changed_step_and_its_dependents_execute_between_hits() {
+    if !can_cache_steps() {
         return;
     }
     let steps =

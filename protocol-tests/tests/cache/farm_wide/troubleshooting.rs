@@ -3,7 +3,7 @@
 
 use steading_protocol_tests::test_cluster::Cluster;
 
-use super::{can_sandbox, submit};
+use super::{can_cache_steps, submit};
 use crate::STEAD;
 
 const PIPELINE: &str = "on: push
@@ -19,8 +19,8 @@ jobs:
 ";
 
 #[test]
-fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_removed() {
-    if !can_sandbox() {
+fn builds_survive_damaged_stores_and_bad_entries_can_be_removed() {
+    if !can_cache_steps() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -78,8 +78,8 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
 }
 
 #[test]
-fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
-    if !can_sandbox() {
+fn cached_steps_obey_cache_mode_and_are_recognized_after_an_inserted_step() {
+    if !can_cache_steps() {
         return;
     }
     let cluster = Cluster::start(STEAD, 1, 1, 1);
@@ -95,12 +95,12 @@ fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
     build(&PIPELINE.replace("{run: cat", new), "two");
     let told = cluster.stead(&["explain", "8"]);
     let why = Vec::from_iter(told.split("cache miss: ").skip(1));
-    assert!(why.len() == 1 && why[0].starts_with("the input `input` changed"), "{told}");
+    assert!(why.len() == 1 && why[0].starts_with("`input` changed"), "{told}");
 }
 
 #[test]
-fn people_are_told_why_a_step_is_never_a_hit() {
-    if !can_sandbox() {
+fn explain_reports_why_a_step_is_never_a_hit() {
+    if !can_cache_steps() {
         return;
     }
     let pipeline = "on: push
@@ -109,23 +109,19 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
-      - {name: Look, run: sh $GITHUB_WORKSPACE/look.sh, x-steading: {cache: true}}
-      - {name: Copy, run: cp look.sh out, x-steading: {cache: true}}
+      - {name: Serve, run: sh serve.sh, x-steading: {cache: true}}
+      - {name: Stamp, run: sh stamp.sh, x-steading: {cache: true}}
+      - {name: Copy, run: cp serve.sh out, x-steading: {cache: true}}
 ";
-    let files =
-        [("look.sh", "test ! -d /var/log || echo it is there"), ("deploy.sh", "echo $GITHUB_SHA")];
+    let files = [("serve.sh", "sleep 600 > /dev/null 2>&1 &"), ("stamp.sh", "echo $GITHUB_SHA")];
     let cluster = Cluster::start(STEAD, 1, 1, 1);
     let project = cluster.farm().project("web", pipeline, &files);
     for digit in ["1", "2"] {
         submit(&cluster, &project, &["--sha", &digit.repeat(40)]);
     }
-    assert!(cluster.stead(&["logs", "2"]).contains("it is there"));
-    let told = cluster.stead(&["explain", "2"]);
-    assert!(told.contains("Look: not cached: `look.sh` refers to `/var/log`"), "{told}");
-    assert!(
-        told.contains(
-            "`GITHUB_SHA` changed; a `GITHUB_*` variable is part of the cache key if an input file"
-        ),
-        "{told}"
-    );
+    let report = cluster.stead(&["explain", "2"]);
+    let stamp = "Stamp: cache miss: the variable `GITHUB_SHA` changed";
+    for line in ["Serve: not cached: ", stamp, "cached: Copy"] {
+        assert!(report.contains(line), "{line}: {report}");
+    }
 }

@@ -57,7 +57,7 @@ const TOTAL: &str = "import math\n\ndef total(prices):\n    return sum(round(p) 
 #[test]
 #[ignore = "slow; `.ci/extended` runs it"]
 fn tree_waterfall_and_graph_show_waits_and_cache_reuse() {
-    let Some(mut browser) = Browser::start().filter(|_| crate::cache::farm_wide::can_sandbox())
+    let Some(mut browser) = Browser::start().filter(|_| crate::cache::farm_wide::can_cache_steps())
     else {
         return;
     };
@@ -170,7 +170,7 @@ fn tree_waterfall_and_graph_show_waits_and_cache_reuse() {
     let third = hub.push("main", "Use the sum", &[("src/total.py", "def total(prices): ...\n")]);
     wake();
     hub.status(&site, &third, "ci.yml", "failure");
-    assert!(json("/runs/7").to_string().contains("cache miss: the input `src/total.py` changed"));
+    assert!(json("/runs/7").to_string().contains("cache miss: `src/total.py` changed"));
     browser.open(&format!(
         "{}/runs/5?lens=waterfall&job={}",
         site.front.url, again["jobs"][1]["job_id"]

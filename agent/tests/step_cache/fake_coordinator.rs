@@ -3,22 +3,53 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::time::Duration;
 
-use steading_proto::v1::agents_server::Agents;
+use steading_agent::step_cache::Claims;
+use steading_agent::{Cluster, CoordinatorClient};
+use steading_proto::v1::agents_server::{Agents, AgentsServer};
 use steading_proto::v1::claim_action_response::Decision;
 use steading_proto::v1::resolve_claim_request::Resolution;
 use steading_proto::v1::{self, ClaimActionResponse, ResolveClaimResponse};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// Receives the claim resolutions sent to the fake coordinator.
 pub(crate) struct Coordinator {
-    pub(crate) resolutions: mpsc::Receiver<Resolution>,
+    resolutions: mpsc::Receiver<Resolution>,
+    /// The digest that the last failed resolution reported.
     pub(crate) detail: String,
+    _server: JoinSet<()>,
 }
 
 impl Coordinator {
+    /// Starts a coordinator that answers claim requests with `decisions`, in order.
+    pub(crate) fn start(decisions: Vec<Decision>) -> (Self, Claims) {
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (sender, resolutions) = mpsc::channel(8);
+        let script = Script { decisions: Mutex::new(decisions.into()), resolutions: sender };
+        let incoming = tokio_stream::iter([Ok::<_, std::io::Error>(far)]);
+        let router = tonic::transport::Server::builder().add_service(AgentsServer::new(script));
+        let mut server = JoinSet::new();
+        server.spawn(async move { router.serve_with_incoming(incoming).await.unwrap() });
+        let near = Mutex::new(Some(near));
+        let channel = tonic::transport::Endpoint::from_static("http://script")
+            .connect_with_connector_lazy(tower::service_fn(move |_| {
+                let near = near.lock().unwrap().take().map(hyper_util::rt::TokioIo::new);
+                async move { near.ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected)) }
+            }));
+        let claims = Claims {
+            agents: CoordinatorClient::new(Cluster::single(channel)),
+            lease: v1::Lease { job_id: 1, attempt: 1, epoch: 1 },
+            waits: <_>::default(),
+        };
+        (Self { resolutions, detail: String::new(), _server: server }, claims)
+    }
+
+    /// Returns the kind of the next resolution.
     pub(crate) async fn resolved(&mut self) -> &'static str {
-        match self.resolutions.recv().await.unwrap() {
+        let next = tokio::time::timeout(Duration::from_secs(60), self.resolutions.recv());
+        match next.await.expect("the claim was not resolved").unwrap() {
             Resolution::Published(_) => "published",
             Resolution::Failed(failed) => {
                 self.detail = failed.detail_digest;
@@ -30,9 +61,9 @@ impl Coordinator {
 }
 
 /// The fake `Agents` service. It implements only the claim methods.
-pub(crate) struct Script {
-    pub(crate) decisions: Mutex<VecDeque<Decision>>,
-    pub(crate) resolutions: mpsc::Sender<Resolution>,
+struct Script {
+    decisions: Mutex<VecDeque<Decision>>,
+    resolutions: mpsc::Sender<Resolution>,
 }
 
 fn unscripted<T>() -> Result<tonic::Response<T>, tonic::Status> {
@@ -122,7 +153,7 @@ impl Agents for Script {
         &self,
         _: tonic::Request<v1::BeginSideEffectsRequest>,
     ) -> Result<tonic::Response<v1::BeginSideEffectsResponse>, tonic::Status> {
-        Err(tonic::Status::unimplemented("no offer of this coordinator asks for it"))
+        unscripted()
     }
 
     async fn release_lease(
