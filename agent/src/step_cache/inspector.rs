@@ -1,0 +1,125 @@
+//! Determines the facts about a job's files that recording and lookup both need.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _};
+use std::sync::Arc;
+
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
+use parking_lot::Mutex;
+use rustix::fs::FileType;
+use steading_cas::file_system_fingerprint;
+
+use super::digest_memo::{self, Contents, DigestMemo};
+use super::history::is_whole_second;
+use super::job_files::{JobFiles, Stat, changed_meanwhile, join};
+use super::places::Places;
+use super::variables::Variables;
+use super::{Request, Uncacheable};
+
+/// Files are read in pieces of this many bytes.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// One step's view of its job. It is shared by the threads that do the step's blocking work.
+#[derive(Debug)]
+pub(super) struct Inspector {
+    pub(super) request: Request,
+    pub(super) files: JobFiles,
+    pub(super) places: Places,
+    pub(super) variables: Variables,
+    pub(super) memo: Arc<DigestMemo>,
+    /// The start of the memo's keys, for the job's own cache scope and then for the trusted one.
+    /// A job may be able to forge file times, so its entries must not reach more trusted jobs.
+    memo_salts: Vec<blake3::Hash>,
+    /// The fingerprint of each device's file system, or `None` if its times cannot be trusted.
+    file_systems: Mutex<HashMap<u64, Option<u64>>>,
+}
+
+impl Inspector {
+    pub(super) fn new(request: Request, memo: Arc<DigestMemo>) -> Result<Self, Uncacheable> {
+        let files = JobFiles::of(&request.workspace)?;
+        let places = Places::of(&request, &files)?;
+        let variables = Variables::of(&request, |name| places.is_variable_ignored(name))?;
+        let names = Vec::from_iter(variables.per_run.iter().map(|(name, _)| name));
+        let salt = |scope: &String| blake3::hash(format!("{scope} {names:?}").as_bytes());
+        let memo_salts = request.scopes.all().map(salt).collect();
+        let file_systems = Mutex::default();
+        Ok(Self { request, files, places, variables, memo, memo_salts, file_systems })
+    }
+
+    /// Hashes the regular file at `path`, which must still match `stat`. Returns `None` if the
+    /// job's user may not read the file.
+    pub(super) fn contents(&self, path: &str, stat: &Stat) -> io::Result<Option<Contents>> {
+        let known = self.file_systems.lock().get(&stat.device).copied();
+        if let Some(contents) = known.and_then(|it| self.remembered(path, stat, it?)) {
+            return Ok(Some(contents));
+        }
+        let Some((mut file, opened)) = self.files.open(path)? else { return Ok(None) };
+        let file_system = known.unwrap_or_else(|| {
+            let fingerprint = trusted_file_system(&file);
+            self.file_systems.lock().insert(stat.device, fingerprint);
+            fingerprint
+        });
+        if let Some(contents) = file_system.and_then(|it| self.remembered(path, stat, it)) {
+            return Ok(Some(contents));
+        }
+        let contents = self.read(&mut file, stat.size)?;
+        if opened != *stat || Stat::from(&rustix::fs::fstat(&file)?) != *stat {
+            return Err(changed_meanwhile(path));
+        }
+        // A later change must be certain to alter the file's time. Whole seconds indicate a coarse
+        // clock or an image with fixed times.
+        let history = &self.request.history;
+        let is_settled = stat.changed < history.step_start_ns() && !is_whole_second(stat.changed);
+        if let Some(file_system) = file_system.filter(|it| is_settled || *it != 0) {
+            let key = memo_key(&self.memo_salts[0], path, stat, file_system);
+            self.memo.insert(key, contents, stat.changed < history.job_start_ns());
+        }
+        Ok(Some(contents))
+    }
+
+    /// Hashes the names and types of a directory's entries, which must be in order.
+    pub(super) fn listing(&self, dir: &str, entries: &[(String, FileType)]) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new();
+        for (name, kind) in entries.iter().filter(|it| !self.places.is_ignored(&join(dir, &it.0))) {
+            hasher.update(name.as_bytes()).update(&[0]).update(&kind.as_raw_mode().to_le_bytes());
+        }
+        hasher.finalize().into()
+    }
+
+    fn remembered(&self, path: &str, stat: &Stat, file_system: u64) -> Option<Contents> {
+        let mut keys = self.memo_salts.iter().map(|salt| memo_key(salt, path, stat, file_system));
+        keys.find_map(|key| self.memo.get(&key))
+    }
+
+    fn read(&self, file: &mut File, size: u64) -> io::Result<Contents> {
+        let (mut hasher, mut mentions) = (blake3::Hasher::new(), 0);
+        let mut window = Vec::with_capacity(CHUNK_BYTES.min(size as usize + 1));
+        file.rewind()?;
+        loop {
+            let kept = window.len();
+            let length = file.take(CHUNK_BYTES as u64).read_to_end(&mut window)?;
+            hasher.update(&window[kept..]);
+            mentions |= self.variables.mentions(&window);
+            if length < CHUNK_BYTES {
+                return Ok(Contents { hash: hasher.finalize().into(), mentions });
+            }
+            // Keep the end, because a name may span two pieces.
+            window.drain(..window.len().saturating_sub(self.variables.name_bytes_max()));
+        }
+    }
+}
+
+/// Each job has new overlays, but they show the inodes and times of the same lower layers. The
+/// memo's keys therefore contain neither an overlay's mount nor the device number.
+fn trusted_file_system(file: &File) -> Option<u64> {
+    let is_overlay = fstatfs(file).ok()?.filesystem_type() == OVERLAYFS_SUPER_MAGIC;
+    if is_overlay { Some(0) } else { file_system_fingerprint(file) }
+}
+
+fn memo_key(salt: &blake3::Hash, path: &str, stat: &Stat, file_system: u64) -> digest_memo::Key {
+    let mut hasher = blake3::Hasher::new_keyed(salt.as_bytes());
+    let numbers = [file_system, stat.inode, stat.size, stat.modified as u64, stat.changed as u64];
+    hasher.update(numbers.map(u64::to_le_bytes).as_flattened()).update(path.as_bytes());
+    *hasher.finalize().as_bytes().first_chunk().expect("a key is shorter than a hash")
+}

@@ -1,0 +1,348 @@
+//! Records what a step's processes depend on and what they may change.
+//!
+//! The recorder sees each access before it happens, and does not learn whether it succeeded. It
+//! therefore only marks paths as possibly written; [`super::comparison`] finds the real changes
+//! after the step. Files are hashed after the step too, unless the step is about to destroy them.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::libc::{ECONNREFUSED, ENETUNREACH};
+use rustix::fs::FileType;
+use steading_cas::fs::name_encoding::to_tree_name;
+use steading_observe::{Access, Address, Location, Observer, Operation, Verdict};
+use tokio_util::sync::CancellationToken;
+
+use super::comparison::original_contents;
+use super::contacts::{Contacts, Peer};
+use super::inspector::Inspector;
+use super::interpreter::interpreter;
+use super::job_files::{Stat, join};
+use super::path_tree::{NodeId, PathTree, Resolved};
+use super::selection::Selection;
+use super::trace::Usage;
+use super::Uncacheable;
+
+/// Maximum length of a chain of interpreters, as in the kernel.
+const INTERPRETERS_MAX: usize = 6;
+
+/// The record of one execution.
+pub(super) struct Recorder {
+    inspector: Arc<Inspector>,
+    selection: Option<Arc<Selection>>,
+    contacts: Contacts,
+    /// The original programs whose interpreters are already recorded.
+    executed: BTreeSet<NodeId>,
+    pub(super) tree: PathTree,
+    /// The local endpoints at which the step found no server.
+    pub(super) closed: BTreeSet<String>,
+    /// Whether the step would have noticed or affected the job's other processes.
+    pub(super) sees_processes: bool,
+    /// The first reason not to store the result.
+    pub(super) problem: Option<Uncacheable>,
+    /// Cancelled as soon as there is a problem.
+    has_problem: CancellationToken,
+}
+
+impl Observer for Recorder {
+    fn observe(&mut self, thread: u32, access: Access<'_>) -> Verdict {
+        // After a problem, the record is needed only to undo writes and to block the network.
+        let is_needed = self.problem.is_none()
+            || self.selection.is_some()
+            || self.inspector.request.spec.blocks_network;
+        match is_needed.then(|| self.record(thread, access)) {
+            Some(Ok(verdict)) => return verdict,
+            Some(Err(error)) => self.refuse(error.into()),
+            None => (),
+        }
+        Verdict::Allow
+    }
+}
+
+impl Recorder {
+    pub(super) fn new(
+        inspector: Arc<Inspector>,
+        selection: Option<Arc<Selection>>,
+        has_problem: CancellationToken,
+    ) -> io::Result<Self> {
+        let mut tree = PathTree::new(&inspector)?;
+        let working_dir = to_tree_name(inspector.request.command.cwd.as_os_str().as_bytes());
+        tree.resolve(&inspector, &working_dir, true)?;
+        Ok(Self {
+            contacts: Contacts::new(inspector.request.sockets.clone()),
+            inspector,
+            selection,
+            executed: BTreeSet::new(),
+            tree,
+            closed: BTreeSet::new(),
+            sees_processes: false,
+            problem: None,
+            has_problem,
+        })
+    }
+
+    pub(super) fn refuse(&mut self, reason: Uncacheable) {
+        self.problem.get_or_insert(reason);
+        self.has_problem.cancel();
+    }
+
+    fn record(&mut self, thread: u32, access: Access<'_>) -> io::Result<Verdict> {
+        match access {
+            Access::File(location, operation) => self.use_file(thread, location, operation, 0)?,
+            Access::Rename { from, to, exchange } => {
+                if let Some((id, path)) = self.resolve(thread, from, true)? {
+                    self.move_away(id, &path)?;
+                }
+                match self.resolve(thread, to, true)? {
+                    Some((id, path)) if exchange => self.move_away(id, &path)?,
+                    Some((id, path)) => self.remove(id, &path, true)?,
+                    None => (),
+                }
+            }
+            Access::Link { from, to } => {
+                if let Some((id, path)) = self.resolve(thread, from, false)? {
+                    self.depend(id, &path, Usage::Read)?;
+                    self.tree.nodes[id].is_written = true;
+                }
+                // The source may be a symlink.
+                self.use_file(thread, to, Operation::CreateSymlink, 0)?;
+            }
+            Access::Serve { socket } => {
+                self.contacts.serve(socket);
+                self.sees_processes = true;
+            }
+            Access::Contact(address) => return self.contact(thread, &address),
+            Access::OtherProcess => self.sees_processes = true,
+        }
+        Ok(Verdict::Allow)
+    }
+
+    /// `depth` is the number of programs that have led to this one as their interpreter.
+    fn use_file(
+        &mut self,
+        thread: u32,
+        location: Location<'_>,
+        operation: Operation,
+        depth: usize,
+    ) -> io::Result<()> {
+        let writes = matches!(operation, Operation::Write { .. });
+        let Some((id, path)) = self.resolve(thread, location, writes)? else { return Ok(()) };
+        let node = &self.tree.nodes[id];
+        let is_channel = matches!(node.before.kind(), Some(FileType::Fifo | FileType::BlockDevice));
+        if is_channel && (writes || operation == Operation::Read) && !node.is_ignored {
+            let path = self.inspector.places.display(&path);
+            self.refuse(Uncacheable(format!("the step opened {path}, a pipe or a disk")));
+        }
+        match operation {
+            Operation::LookUp => (),
+            Operation::Stat => self.depend(id, &path, Usage::Stat)?,
+            Operation::Read => self.depend(id, &path, Usage::Read)?,
+            Operation::Execute => {
+                self.depend(id, &path, Usage::Read)?;
+                if depth < INTERPRETERS_MAX {
+                    self.use_interpreter(thread, id, &path, depth)?;
+                }
+            }
+            Operation::List => self.list(id, &path)?,
+            Operation::Write { keeps_contents } => {
+                if keeps_contents {
+                    self.depend(id, &path, Usage::Read)?;
+                }
+                self.overwrite(id, &path)?;
+            }
+            Operation::SetTimes => {
+                // The new time hides whether the contents are still the original ones.
+                self.depend(id, &path, Usage::Read)?;
+                self.overwrite(id, &path)?;
+            }
+            Operation::SetAttributes | Operation::Create => self.tree.nodes[id].is_written = true,
+            Operation::CreateSymlink => {
+                let node = &mut self.tree.nodes[id];
+                (node.is_written, node.is_replaced) = (true, true);
+            }
+            Operation::Remove => self.remove(id, &path, false)?,
+        }
+        Ok(())
+    }
+
+    /// Resolves a path to its node. Returns `None` for a path that is not recorded.
+    fn resolve(
+        &mut self,
+        thread: u32,
+        Location { path, follows }: Location<'_>,
+        writes: bool,
+    ) -> io::Result<Option<(NodeId, String)>> {
+        let path = to_tree_name(path.as_os_str().as_bytes());
+        let path = match self.tree.resolve(&self.inspector, &path, follows)? {
+            Resolved::Node(id, path) => return Ok(Some((id, path))),
+            Resolved::Kernel(path) => path,
+            Resolved::Loop => return Ok(None),
+        };
+        let names = Vec::from_iter(path.split('/').filter(|name| !matches!(*name, "" | ".")));
+        let (process, rest) = match names[..] {
+            ["sys", ..] | ["proc", "sys", ..] if writes => {
+                return Err(io::Error::other(format!("the step wrote to `{path}`")));
+            }
+            ["proc", "self" | "thread-self", ref rest @ ..] => (format!("/proc/{thread}"), rest),
+            ["proc", number, ref rest @ ..] if number.parse::<u32>().is_ok() => {
+                self.sees_processes = true;
+                (format!("/proc/{thread}/root/proc/{number}"), rest)
+            }
+            _ => return Ok(None),
+        };
+        // These symlinks lead back to ordinary files.
+        let (link, rest) = match rest {
+            ["fd", _, ..] => rest.split_at(2),
+            ["cwd" | "root" | "exe", ..] => rest.split_at(1),
+            _ => return Ok(None),
+        };
+        let target = fs::read_link(join(&process, &link.join("/"))).unwrap_or_default();
+        let is_file = target.is_absolute()
+            && !target.starts_with("/proc")
+            && !target.as_os_str().as_bytes().ends_with(b" (deleted)");
+        if !is_file || rest.is_empty() && !follows {
+            return Ok(None);
+        }
+        let path = rest.iter().fold(target, |path, name| path.join(name));
+        self.resolve(thread, Location { path: &path, follows }, writes)
+    }
+
+    /// Records that the step depends on an entry, unless the step itself has produced the entry.
+    fn depend(&mut self, id: NodeId, path: &str, usage: Usage) -> io::Result<()> {
+        let node = &self.tree.nodes[id];
+        let Some(before) = node.before.stat().filter(|_| !node.is_ignored) else { return Ok(()) };
+        let usage = if before.is_file() { usage } else { Usage::Stat };
+        if node.usage >= usage {
+            return Ok(());
+        }
+        let is_at_risk = node.is_overwritten && before.is_file();
+        if is_at_risk && self.original_stat(id, path)?.is_none() {
+            return Ok(());
+        }
+        self.tree.nodes[id].usage = usage;
+        if is_at_risk { self.save_contents(id, path) } else { Ok(()) }
+    }
+
+    /// Records that the step may destroy an entry's contents.
+    fn overwrite(&mut self, id: NodeId, path: &str) -> io::Result<()> {
+        let node = &mut self.tree.nodes[id];
+        let is_first = !std::mem::replace(&mut node.is_overwritten, true);
+        node.is_written = true;
+        if !is_first || node.is_ignored || node.before.kind() != Some(FileType::RegularFile) {
+            return Ok(());
+        }
+        if let Some(selection) = &self.selection
+            && selection.discards(path, false)
+            && let Some((mut file, _)) = self.inspector.files.open(path)?
+        {
+            io::copy(&mut file, &mut File::create(selection.backup(id))?)?;
+        }
+        self.save_contents(id, path)
+    }
+
+    /// Hashes a file that the step has read, while its original contents still exist.
+    fn save_contents(&mut self, id: NodeId, path: &str) -> io::Result<()> {
+        let node = &self.tree.nodes[id];
+        if node.usage == Usage::Read && node.contents.is_none() {
+            let now = self.inspector.files.state(path)?;
+            let contents = original_contents(&self.inspector, node, path, &now)?;
+            self.tree.nodes[id].contents = Some(Box::new(contents));
+        }
+        Ok(())
+    }
+
+    /// Returns the file's current attributes if it still has its original contents.
+    fn original_stat(&self, id: NodeId, path: &str) -> io::Result<Option<Stat>> {
+        let (before, now) = (self.tree.nodes[id].before, self.inspector.files.state(path)?);
+        Ok(now.stat().copied().filter(|now| before.stat().is_some_and(|it| now.has_contents_of(it))))
+    }
+
+    fn list(&mut self, id: NodeId, path: &str) -> io::Result<()> {
+        let node = &self.tree.nodes[id];
+        if node.before.is_dir() && node.listing.is_none() && !node.is_ignored {
+            let entries = self.tree.original_entries(&self.inspector, id, path)?;
+            self.tree.nodes[id].listing = Some(Box::new(self.inspector.listing(path, &entries)));
+        }
+        Ok(())
+    }
+
+    /// Records that the step may remove an entry. With `replaces`, another entry takes its place.
+    fn remove(&mut self, id: NodeId, path: &str, replaces: bool) -> io::Result<()> {
+        self.overwrite(id, path)?;
+        let node = &mut self.tree.nodes[id];
+        node.is_replaced |= replaces || node.target.is_some();
+        if node.before.is_dir() && !node.is_complete && !node.is_ignored {
+            // The call succeeds only if the directory is empty, so the step depends on its entries.
+            self.list(id, path)?;
+            for (name, _) in self.tree.original_entries(&self.inspector, id, path)? {
+                self.tree.child(&self.inspector, id, &name, &join(path, &name))?;
+            }
+            self.tree.nodes[id].is_complete = true;
+        }
+        Ok(())
+    }
+
+    /// Records that the step may rename an entry. It can then read everything below the entry under
+    /// another name, so all of that counts as read.
+    fn move_away(&mut self, id: NodeId, path: &str) -> io::Result<()> {
+        self.depend(id, path, Usage::Read)?;
+        self.remove(id, path, true)?;
+        if self.tree.nodes[id].before.is_dir() {
+            for (name, child) in self.tree.children(id) {
+                self.move_away(child, &join(path, &name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the interpreter or dynamic loader that the kernel opens for a program.
+    fn use_interpreter(&mut self, thread: u32, id: NodeId, path: &str, depth: usize) -> io::Result<()> {
+        let node = &self.tree.nodes[id];
+        if node.before.stat().is_some() && !node.is_overwritten && !self.executed.insert(id) {
+            return Ok(());
+        }
+        let Ok(Some((file, _))) = self.inspector.files.open(path) else { return Ok(()) };
+        let Some(mut path) = interpreter(&file) else { return Ok(()) };
+        if path.is_relative() {
+            path = Path::new("/proc/self/cwd").join(path);
+        }
+        let location = Location { path: &path, follows: true };
+        self.use_file(thread, location, Operation::Execute, depth + 1)
+    }
+
+    fn contact(&mut self, thread: u32, address: &Address<'_>) -> io::Result<Verdict> {
+        let peer = match address {
+            Address::Path(location) => match self.resolve(thread, *location, false)? {
+                Some((id, path)) if self.is_foreign_socket(id) => {
+                    Peer::Local(format!("the socket {}", self.inspector.places.display(&path)))
+                }
+                _ => Peer::Own,
+            },
+            address => self.contacts.classify(address),
+        };
+        let spec = &self.inspector.request.spec;
+        match peer {
+            Peer::Own => (),
+            Peer::Closed(endpoint) => drop(self.closed.insert(endpoint)),
+            Peer::Remote(_) if spec.blocks_network => return Ok(Verdict::Deny(ENETUNREACH)),
+            Peer::Local(_) if spec.blocks_network => return Ok(Verdict::Deny(ECONNREFUSED)),
+            Peer::Remote(_) if spec.network_max_age_s.is_some() => (),
+            Peer::Remote(host) => self.refuse(Uncacheable(format!(
+                "the step contacted {host}; set `network: true` in its `cache` to store it anyway"
+            ))),
+            Peer::Local(server) => self.refuse(Uncacheable(format!(
+                "the step contacted {server}, which is not one of its own processes"
+            ))),
+        }
+        Ok(Verdict::Allow)
+    }
+
+    fn is_foreign_socket(&self, id: NodeId) -> bool {
+        let node = &self.tree.nodes[id];
+        node.before.kind() == Some(FileType::Socket) && !node.is_overwritten && !node.is_ignored
+    }
+}
