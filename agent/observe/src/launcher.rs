@@ -1,0 +1,64 @@
+//! The process that installs the filter and then becomes the observed program.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+use rustix::fs::Access;
+
+use crate::filter;
+use crate::handshake::{Channel, Program};
+
+/// The hidden subcommand that must lead to [`main`].
+pub const SUB_COMMAND: &str = "__observe";
+
+/// The exit code that shells use for a command that could not be started.
+const NOT_STARTED: u8 = 127;
+
+/// Runs the launcher, and returns only if the program could not be started. The one argument is the
+/// path of the session's socket. Must be called on the main thread, because only that is traced.
+pub fn main(arguments: &[OsString]) -> ExitCode {
+    let [socket] = arguments else {
+        eprintln!("usage: {SUB_COMMAND} SOCKET");
+        return ExitCode::from(NOT_STARTED);
+    };
+    if let Err(error) = launch(socket.as_ref()) {
+        eprintln!("cannot start the step through `{}`: {error}", socket.display());
+    }
+    ExitCode::from(NOT_STARTED)
+}
+
+fn launch(socket: &Path) -> io::Result<()> {
+    let channel = Channel(UnixStream::connect(socket)?);
+    let (program, observes) = channel.receive_program()?;
+    if observes {
+        channel.send_listener(filter::install())?;
+    }
+    channel.send_error(&execute(&program))
+}
+
+/// Executes the first suitable candidate. The probes use `access`, because `stat` would make the
+/// step depend on the times of the file.
+fn execute(program: &Program) -> io::Error {
+    let mut failure = io::Error::from_raw_os_error(libc::ENOENT);
+    for candidate in &program.candidates {
+        let error = match rustix::fs::access(candidate, Access::EXEC_OK) {
+            Ok(()) => Command::new(candidate)
+                .args(program.argv.iter().skip(1))
+                .env_clear()
+                .envs(program.env.iter().map(|(name, value)| (name, value)))
+                .exec(),
+            Err(error @ rustix::io::Errno::ACCESS) => error.into(),
+            Err(_) => continue,
+        };
+        // A directory passes the probe, and fails with this error.
+        if error.kind() != io::ErrorKind::PermissionDenied {
+            return error;
+        }
+        failure = error;
+    }
+    failure
+}
