@@ -17,7 +17,7 @@ use super::run_as;
 use crate::process::{Command, PATH_WHEN_UNSET, fallback_shell_paths};
 
 /// The running binary. Its path on disk may hold a different version after an upgrade.
-pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";
+pub(crate) const THIS_PROGRAM: &str = "/proc/self/exe";
 
 /// Number of bytes read from a script that fails to start, to find its `#!` line.
 const FIRST_LINE_MAX: u64 = 256;

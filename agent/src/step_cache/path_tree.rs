@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use rustix::fs::FileType;
+use steading_cas::tree::DEPTH_MAX;
 
 use super::digest_memo::Contents;
 use super::inspector::Inspector;
@@ -140,6 +141,10 @@ impl PathTree {
         }
         if self.nodes.len() >= PATHS_MAX {
             return Err(io::Error::other(format!("the step used more than {PATHS_MAX} paths")));
+        }
+        if path.matches('/').count() > DEPTH_MAX {
+            let message = format!("the step used a path with more than {DEPTH_MAX} components");
+            return Err(io::Error::other(message));
         }
         let is_implied = dir.is_complete || !dir.before.is_dir();
         let before = if is_implied { State::Absent } else { inspector.files.state(path)? };

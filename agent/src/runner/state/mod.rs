@@ -438,7 +438,7 @@ impl<'a> JobState<'a> {
     }
 
     /// Path of one of the next step's command files, as seen by the step.
-    fn step_file(&self, name: &str) -> String {
+    pub(super) fn step_file(&self, name: &str) -> String {
         path_text(&self.workspace.shared_file(&self.workspace.step_file(name)))
     }
 

@@ -1,15 +1,45 @@
 //! Identifies values that differ between otherwise identical runs, such as the run ID or the commit
 //! hash. The step cache treats these values specially so that they do not cause needless misses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use steading_workflow::expression::{Contexts, Object, Value};
 use steading_workflow::job::{StepSpec, Text};
 
 use super::{JobState, is_expression};
 use crate::actions::runtime_api::URL_VARIABLES;
+use crate::process::TRACKING_VARIABLE;
+use crate::runner::step_context::ResolvedStep;
 
 /// Members of the `github` context that differ between runs of the same source.
-pub(crate) const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
+const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
+
+/// Prefixes of the variables that the runner sets to the same value in every run. All of its other
+/// variables count as per-run.
+const STABLE_RUNNER_VARIABLES: [&str; 13] = [
+    "CI",
+    "GIT_CEILING_DIRECTORIES",
+    "GITHUB_ACTIONS",
+    "GITHUB_ACTION_PATH",
+    "GITHUB_EVENT_PATH",
+    "GITHUB_REPOSITORY",
+    "GITHUB_WORKSPACE",
+    "PATH",
+    "RUNNER_ARCH",
+    "RUNNER_DEBUG",
+    "RUNNER_OS",
+    "RUNNER_TEMP",
+    "RUNNER_TOOL_CACHE",
+];
+
+/// The variables in a job's base environment that the agent sets differently for each job.
+const PER_JOB_MACHINE_VARIABLES: [&str; 5] = [
+    TRACKING_VARIABLE,
+    "COMPOSE_PROJECT_NAME",
+    "DOCKER_HOST",
+    "SCCACHE_SERVER_PORT",
+    "SCCACHE_SERVER_UDS",
+];
 
 /// Minimum length of an abbreviated commit hash.
 const SHORT_COMMIT_CHARS: usize = 7;
@@ -44,14 +74,40 @@ pub(crate) fn run_specific_variables(state: &JobState<'_>, step: &StepSpec) -> B
         .collect()
 }
 
-/// Whether a value looks like command-line options, as in `CFLAGS`. Tools read such variables even
-/// if the script never mentions them.
-pub(crate) fn has_options(value: &str) -> bool {
-    let is_option = |word: &str| {
-        word.len() > 1 && word.starts_with('-') || word.contains('=') && !word.contains("://")
+/// Returns the names of the variables in `env`, a step's complete environment, that may differ
+/// between commits, refs or runs. `machine` is the base environment of the job's steps.
+pub(crate) fn per_run_variables(
+    state: &JobState<'_>,
+    resolved: &ResolvedStep<'_>,
+    machine: &BTreeMap<String, String>,
+    env: &[(String, String)],
+) -> BTreeSet<String> {
+    let is_per_run = |(name, value): &&(String, String)| match resolved.env.get(name) {
+        Some(own) if own == value => false,
+        _ if machine.get(name) == Some(value) => PER_JOB_MACHINE_VARIABLES.contains(&name.as_str()),
+        _ => !STABLE_RUNNER_VARIABLES.iter().any(|prefix| name.starts_with(prefix)),
     };
-    // Exclude JSON such as a serialized context, which can contain anything.
-    !value.starts_with('{') && value.split_whitespace().any(is_option)
+    let names = env.iter().filter(is_per_run).map(|(name, _)| name.clone());
+    names.chain(run_specific_variables(state, resolved.step)).collect()
+}
+
+/// Returns the contexts without the members of `github` that identify the run, and without
+/// `variables`.
+pub(crate) fn in_any_run(contexts: &Contexts, variables: &BTreeSet<String>) -> Contexts {
+    let mut same = contexts.clone();
+    let differs = |context: &str, name: &str| match context {
+        "github" => RUN_SPECIFIC_MEMBERS.contains(&name),
+        _ => variables.contains(name),
+    };
+    for (context, mut object) in [("github", Object::new()), ("env", Object::case_sensitive())] {
+        if let Some(Value::Object(given)) = contexts.get(context) {
+            for (name, value) in given.entries().filter(|(name, _)| !differs(context, name)) {
+                object.insert(name, value.clone());
+            }
+            same.set(context, Value::object(object));
+        }
+    }
+    same
 }
 
 /// Whether `value` contains the abbreviated commit hash.

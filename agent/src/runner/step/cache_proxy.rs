@@ -9,8 +9,7 @@ use crate::cache_proxy::isolate_sccache_server;
 use crate::runner::step_context::{StepContext, environment};
 
 /// Starts the cache proxy if the step appears to use a build tool that supports it. If the proxy
-/// fails to start, tools run without a remote cache. Steps that run through the step cache never
-/// use the proxy.
+/// fails to start, tools run without a remote cache.
 pub(crate) async fn start_cache_proxy_if_needed(
     StepContext { state, host, resolved, output, .. }: StepContext<'_, '_, '_>,
 ) {

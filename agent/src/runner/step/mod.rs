@@ -14,23 +14,21 @@ use steading_workflow::expression::Contexts;
 use steading_workflow::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
-use super::command_files::Effects;
+use super::command_files::{Effects, SideEffects};
 use super::outcome::{Executed, StepEnd};
 use super::output::StepOutput;
 use super::state::run_specific_values::{
-    RUN_SPECIFIC_MEMBERS, contains_commit, run_specific_variables,
+    contains_commit, in_any_run, run_specific_variables,
 };
 use super::state::{JobState, is_expression, path_text};
 use super::step_context::shell::Shell;
 use super::step_context::{ActionCall, Program, ResolvedStep, Script, StepContext, environment};
 use super::{Host, builtin};
-use crate::cached::SideEffects;
-use crate::cached::in_any_run;
 use crate::process::Exit;
 use cache_proxy::{start_cache_proxy_if_needed, stop_writes_for_token};
-use process::{io_failure, run_process};
+use process::{io_failure, run_process, step_command};
 use side_effect_guard::wait_for_record;
-use step_cache::{begin_dated, through_cache};
+use step_cache::{PreparedScript, run_cached};
 
 /// Executes a step whose condition holds, or one stage of its action. Applies the resulting effects
 /// to `state`.
@@ -87,9 +85,7 @@ pub(super) async fn execute(
 
 async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -> Executed {
     let resolved = work.resolved;
-    if resolved.step.cache.is_none() {
-        start_cache_proxy_if_needed(work.reborrow()).await;
-    }
+    start_cache_proxy_if_needed(work.reborrow()).await;
     match (&resolved.step.kind, call) {
         (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
             Err(StepEnd::failure("the step has nothing to run"))
@@ -99,7 +95,8 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
             stop_writes_for_token(&work, "");
             let door = work.host.cache.cache_proxy.as_ref();
             let _pause = door.and_then(|door| door.pause_writes_for(call.texts()));
-            begin_processes(work.state, step_fingerprint(work.state, resolved, call.parts())).await;
+            let fingerprint = step_fingerprint(work.state, resolved, call.parts());
+            begin_step(work.state, fingerprint, true).await;
             run_call(work, call).await
         }
         (StepKind::Run { script, shell, working_directory }, None) => {
@@ -116,13 +113,8 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
                 resolved,
                 parts.into_iter().chain(&script.shell.template),
             );
-            let why = match Box::pin(through_cache(work.reborrow(), &script, fingerprint)).await {
-                Ok(done) => return done,
-                Err(why) => why,
-            };
-            begin_processes(work.state, fingerprint).await;
-            let (end, written) = run_script(work, &script).await?;
-            Ok((end.with_success_message(why), written))
+            begin_step(work.state, fingerprint, true).await;
+            run_script(work, &script).await
         }
         (StepKind::Uses { action, with }, None) => {
             let with = work.state.evaluate(|state| evaluate_with(state, &resolved.contexts, with));
@@ -130,20 +122,20 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
             let parts = with.iter().flat_map(|(name, value)| [name, value]);
             let fingerprint =
                 step_fingerprint(work.state, resolved, [action].into_iter().chain(parts));
-            begin_dated(work.state, fingerprint).await;
+            begin_step(work.state, fingerprint, false).await;
             Ok((builtin::run(work, action, &with).await?, SideEffects::default()))
         }
     }
 }
 
-async fn begin_processes(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>) {
+async fn begin_step(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>, runs_processes: bool) {
     if let Some(fingerprint) = fingerprint {
-        state.history.begin_processes(fingerprint).await;
+        state.history.begin(fingerprint, runs_processes).await;
     }
 }
 
 /// Computes a fingerprint that identifies this step in the record of which steps wrote to the
-/// workspace ([`crate::cached::History`]).
+/// workspace ([`crate::step_cache::History`]).
 ///
 /// Secret and run-specific values contribute only their names, including where they appear in
 /// `parts`. Returns `None` if the job has no cached step, because only the step cache uses that
@@ -165,7 +157,7 @@ fn step_fingerprint<'a>(
         StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
     };
     let in_any_run =
-        LazyCell::new(|| in_any_run(&resolved.contexts, &RUN_SPECIFIC_MEMBERS, &run_specific));
+        LazyCell::new(|| in_any_run(&resolved.contexts, &run_specific));
     let value = |text, contexts| Some(state.text(text, contexts).ok()?.replace("\r\n", "\n"));
     let both = |text| Some((value(text, &resolved.contexts)?, value(text, &in_any_run)?));
     let texts = texts.into_iter().filter(|text| is_expression(&text.value));
@@ -264,8 +256,10 @@ async fn run_script(work: StepContext<'_, '_, '_>, script: &Script) -> Executed 
         .put_shared(&name, text.as_bytes(), false)
         .map_err(|error| io_failure("cannot write the step's script file", error))?;
     let argv = script.shell.argv(&path_text(&file));
-    let env = environment(&work);
-    run_process(work, (argv, env, &script.working_directory)).await
+    let process = (argv, environment(&work), script.working_directory.as_str());
+    let Some(spec) = &work.resolved.step.cache else { return run_process(work, process).await };
+    let command = step_command(&work, process);
+    Box::pin(run_cached(work, spec, PreparedScript { command, text, file: path_text(&file) })).await
 }
 
 async fn run_call(work: StepContext<'_, '_, '_>, call: &ActionCall) -> Executed {

@@ -3,25 +3,28 @@
 use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
-use crate::process::{Command, SupervisorError};
+use crate::process::{Command, OutputSink, SupervisorError};
 use crate::runner::command_files::{collect_files, prepare_files};
 use crate::runner::executor::Executor;
 use crate::runner::outcome::{Executed, StepEnd, result_of_exit};
-use crate::runner::output::StepOutput;
 use crate::runner::state::JobState;
 use crate::runner::step_context::StepContext;
 
-pub(crate) async fn run_process(
-    StepContext { state, host, resolved, output, cancel }: StepContext<'_, '_, '_>,
-    (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
-) -> Executed {
-    let cwd = state.workspace.step_paths().workspace.join(working_directory);
-    let command = Command { argv, env, cwd, timeout: resolved.timeout, ..Command::default() };
-    let done = run_with_command_files(state, host.executor_mut(), command, output, cancel).await;
-    // The step may have installed software, so the fingerprint of the machine's tools, which step
-    // cache keys include, must be checked again.
-    host.cache.platform.distrust();
-    done
+/// The arguments, the variables and the working directory of a step's process.
+type Process<'a> = (Vec<String>, Vec<(String, String)>, &'a str);
+
+pub(crate) async fn run_process(work: StepContext<'_, '_, '_>, process: Process<'_>) -> Executed {
+    let command = step_command(&work, process);
+    let StepContext { state, host, output, cancel, .. } = work;
+    run_with_command_files(state, host.executor_mut(), command, output, cancel).await
+}
+
+pub(super) fn step_command(
+    work: &StepContext<'_, '_, '_>,
+    (argv, env, working_directory): Process<'_>,
+) -> Command {
+    let cwd = work.state.workspace.step_paths().workspace.join(working_directory);
+    Command { argv, env, cwd, timeout: work.resolved.timeout, ..Command::default() }
 }
 
 /// Creates the command files, runs `command`, and reads the files back.
@@ -29,7 +32,7 @@ pub(crate) async fn run_with_command_files(
     state: &JobState<'_>,
     executor: &mut dyn Executor,
     command: Command,
-    output: &mut StepOutput,
+    output: &mut dyn OutputSink,
     cancel: &CancellationToken,
 ) -> Executed {
     prepare_files(state.workspace)

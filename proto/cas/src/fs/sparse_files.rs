@@ -108,7 +108,7 @@ impl<'a> SparseCopy<'a> {
 }
 
 /// Copies a file to a new file, preserving holes.
-pub(crate) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
+pub fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
     let about = from.metadata()?;
     if about.blocks() * 512 >= about.len() {
         return io::copy(from, to).map(drop);

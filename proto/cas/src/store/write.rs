@@ -125,7 +125,7 @@ impl Store {
     ///
     /// [`StoreError::Changing`] if the file keeps changing, [`StoreError::Io`] on a disk error, or
     /// any error from `check`.
-    pub(crate) fn put_open_file<E: From<StoreError>>(
+    pub fn put_open_file<E: From<StoreError>>(
         &self,
         function: DigestFunction,
         file: &mut File,

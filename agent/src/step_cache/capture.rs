@@ -1,0 +1,246 @@
+//! Turns a step's changes into a manifest, and stores the contents of its files.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use rustix::fs::FileType;
+use steading_cas::fs::name_encoding::to_os_name;
+use steading_cas::{HoleSkippingReader, Store, StoreError};
+use steading_model::{Digest, DigestFunction};
+
+use super::comparison::{Comparison, Difference, unreadable};
+use super::history::{is_whole_second, now_ns, whole_second};
+use super::inspector::Inspector;
+use super::job_files::{Stat, changed_meanwhile};
+use super::manifest::{Change, Entry, Extent, Manifest, PACKED_BYTES_MAX, Time};
+use super::trace::{Observed, Usage, UsedPath};
+use super::{in_parallel, short};
+
+/// The average number of files in a shared blob. The boundaries depend only on the files' paths, so
+/// similar results share most of their blobs.
+const PACK_FILES: u32 = 128;
+
+/// A shared blob ends early at this many bytes.
+const PACK_BYTES_MAX: u64 = 4 << 20;
+
+/// A file whose contents are to be stored.
+struct Output<'a> {
+    /// The index of its change.
+    change: usize,
+    path: &'a str,
+    stat: &'a Stat,
+}
+
+/// Returns the manifest of the kept changes, and the blobs that it refers to.
+///
+/// # Errors
+///
+/// An output contains a secret or cannot be represented, or the store is full.
+pub(super) fn capture(
+    inspector: &Inspector,
+    store: &Store,
+    comparison: &Comparison,
+    inputs: (&[UsedPath], &[Observed]),
+) -> io::Result<(Manifest, Vec<Digest>)> {
+    let kept = Vec::from_iter(comparison.differences.iter().filter(|it| it.is_kept));
+    let clock = Clock::new(inspector, &kept, inputs);
+    let mut names = comparison.link_sources.clone();
+    let (mut changes, mut outputs) = (Vec::with_capacity(kept.len()), Vec::new());
+    for difference in &kept {
+        let (path, stat) = (&difference.path, difference.after.stat());
+        let entry = entry(inspector, difference, &mut names)?;
+        if let (Entry::File(_), Some(stat)) = (&entry, stat) {
+            outputs.push(Output { change: changes.len(), path, stat });
+        }
+        changes.push(Change {
+            path: path.clone(),
+            entry,
+            mode: stat.map_or(0, |it| it.mode),
+            owner: stat.map(|it| it.owner).filter(|owner| *owner != inspector.files.user),
+            time: clock.time(difference),
+        });
+    }
+
+    refuse_secrets(inspector, &changes, &outputs)?;
+    let packs = packs(outputs);
+    let stored = in_parallel(&packs, |pack| store_pack(inspector, store, pack))?;
+    let mut blobs = Vec::new();
+    for (pack, (digest, extents)) in packs.iter().zip(stored) {
+        for (output, extent) in pack.iter().zip(extents) {
+            changes[output.change].entry = Entry::File(Extent { blob: blobs.len(), ..extent });
+        }
+        blobs.push(digest);
+    }
+    let manifest = Manifest {
+        changes,
+        blobs: blobs.iter().map(Digest::to_string).collect(),
+        temporary: comparison.temporary.clone(),
+    };
+    Ok((manifest, blobs))
+}
+
+/// Describes what a path holds now. `names` has the first path of each file with several names.
+fn entry(
+    inspector: &Inspector,
+    Difference { path, before, after, is_attributes_only, .. }: &Difference,
+    names: &mut HashMap<(u64, u64), String>,
+) -> io::Result<Entry> {
+    let Some(stat) = after.stat() else { return Ok(Entry::Nothing) };
+    let refuse = |what| {
+        let path = inspector.places.display(path);
+        Err(io::Error::other(format!("the step wrote {path}, which {what}")))
+    };
+    let is_shared = |old: &Stat| old.inode == stat.inode && old.has_other_names;
+    Ok(match stat.kind() {
+        _ if *is_attributes_only => Entry::Same,
+        FileType::Directory => Entry::Directory,
+        FileType::Symlink => Entry::Symlink(inspector.files.read_link(path)?),
+        FileType::Fifo | FileType::Socket => Entry::Special,
+        FileType::RegularFile if !stat.has_other_names => Entry::File(Extent::default()),
+        FileType::RegularFile if before.stat().is_some_and(is_shared) => {
+            return refuse("has other hard links");
+        }
+        FileType::RegularFile => match names.entry((stat.device, stat.inode)).or_insert(path.clone()) {
+            first if first == path => Entry::File(Extent::default()),
+            first => Entry::HardLink(first.clone()),
+        },
+        _ => return refuse("is a device"),
+    })
+}
+
+/// Searches everything before anything is stored, because one output may be a compressed copy of
+/// another.
+fn refuse_secrets(inspector: &Inspector, changes: &[Change], outputs: &[Output<'_>]) -> io::Result<()> {
+    let scanner = inspector.request.secrets.search();
+    if scanner.has_no_secrets() {
+        return Ok(());
+    }
+    let check = |is_found: bool, path: &str| match is_found {
+        true => {
+            let path = inspector.places.display(path);
+            Err(io::Error::other(format!("the step wrote {path}, which contains a secret")))
+        }
+        false => Ok(()),
+    };
+    let finds_in = |text: &str| scanner.finds_in(to_os_name(text).as_bytes());
+    for Change { path, entry, .. } in changes {
+        check(finds_in(path) || matches!(entry, Entry::Symlink(target) if finds_in(target)), path)?;
+    }
+    let search = |output: &Output<'_>| {
+        let file = HoleSkippingReader::new(open(inspector, output)?);
+        check(scanner.finds_in_file(file)?, output.path)
+    };
+    in_parallel(outputs, search).map(drop)
+}
+
+/// Groups the outputs by blob. A large file has a blob of its own.
+fn packs(outputs: Vec<Output<'_>>) -> Vec<Vec<Output<'_>>> {
+    let (mut packs, mut pack, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for output in outputs {
+        if output.stat.size > PACKED_BYTES_MAX {
+            packs.push(vec![output]);
+            continue;
+        }
+        bytes += output.stat.size;
+        let is_last = short(&blake3::hash(output.path.as_bytes())).is_multiple_of(PACK_FILES);
+        pack.push(output);
+        if is_last || bytes >= PACK_BYTES_MAX {
+            packs.push(std::mem::take(&mut pack));
+            bytes = 0;
+        }
+    }
+    packs.extend((!pack.is_empty()).then_some(pack));
+    packs
+}
+
+fn store_pack(
+    inspector: &Inspector,
+    store: &Store,
+    pack: &[Output<'_>],
+) -> io::Result<(Digest, Vec<Extent>)> {
+    let failed = |error: StoreError| super::cannot_store(&error);
+    if let [output] = pack
+        && output.stat.size > PACKED_BYTES_MAX
+    {
+        let (mut file, path) = (open(inspector, output)?, Path::new(output.path));
+        let digest = store.put_open_file(DigestFunction::Blake3, &mut file, path, &|_| Ok(()));
+        let digest = digest.map_err(failed)?;
+        let hash = short(&digest.hash.into());
+        return Ok((digest, vec![Extent { size: digest.size, hash, ..Extent::default() }]));
+    }
+    let mut bytes = vec![0; pack.iter().map(|it| it.stat.size as usize).sum()];
+    let (mut extents, mut offset) = (Vec::new(), 0);
+    for output in pack {
+        let size = output.stat.size;
+        let contents = &mut bytes[offset as usize..][..size as usize];
+        open(inspector, output)?.read_exact(contents)?;
+        extents.push(Extent { blob: 0, offset, size, hash: short(&blake3::hash(contents)) });
+        offset += size;
+    }
+    Ok((store.put(DigestFunction::Blake3, &bytes).map_err(failed)?, extents))
+}
+
+fn open(inspector: &Inspector, Output { path, stat, .. }: &Output<'_>) -> io::Result<File> {
+    let (file, opened) = inspector.files.open(path)?.ok_or_else(|| unreadable(path))?;
+    if opened != **stat {
+        return Err(changed_meanwhile(path));
+    }
+    // The kernel sets security labels itself, and will do so again on a hit.
+    let mut names = [0; 256];
+    let length = rustix::fs::flistxattr(&file, &mut names).unwrap_or(0);
+    if names[..length].split(|it| *it == 0).any(|it| !matches!(it, b"" | b"security.selinux")) {
+        let path = inspector.places.display(path);
+        return Err(io::Error::other(format!("the step wrote {path}, which has extended attributes")));
+    }
+    Ok(file)
+}
+
+/// Expresses the modification times of outputs in a form that is valid in another run.
+struct Clock<'a> {
+    inspector: &'a Inspector,
+    now_ns: i64,
+    /// The distinct times of the outputs, in order.
+    order: Vec<i64>,
+    /// An input for each time that the inputs had, and for each such time rounded to a second.
+    inputs: HashMap<i64, &'a str>,
+}
+
+impl<'a> Clock<'a> {
+    fn new(
+        inspector: &'a Inspector,
+        outputs: &[&Difference],
+        (paths, observed): (&'a [UsedPath], &[Observed]),
+    ) -> Self {
+        let times = outputs.iter().filter_map(|it| Some(it.after.stat()?.modified));
+        let mut inputs = HashMap::new();
+        for (used, observed) in paths.iter().zip(observed).filter(|it| it.0.usage >= Usage::Stat) {
+            let Some(stat) = observed.state.stat() else { continue };
+            inputs.entry(stat.modified).or_insert(used.path.as_str());
+            if stat.is_file() {
+                inputs.entry(whole_second(stat.modified)).or_insert(used.path.as_str());
+            }
+        }
+        let order = BTreeSet::from_iter(times).into_iter().collect();
+        Self { inspector, now_ns: now_ns(), order, inputs }
+    }
+
+    fn time(&self, difference: &Difference) -> Time {
+        let Some(time_ns) = difference.after.stat().map(|it| it.modified) else {
+            return Time::Unchanged;
+        };
+        let was_same = difference.before.stat().is_some_and(|it| it.modified == time_ns);
+        let input = self.inputs.get(&time_ns).map(|path| (*path).to_owned());
+        match (input, is_whole_second(time_ns)) {
+            _ if was_same && difference.is_attributes_only => Time::Unchanged,
+            _ if !self.inspector.request.history.contains(time_ns, self.now_ns) => Time::Exact(time_ns),
+            (_, false) if was_same => Time::Of(difference.path.clone()),
+            (Some(path), false) => Time::Of(path),
+            (Some(path), true) => Time::OfRounded(path),
+            (None, true) => Time::NowRounded,
+            (None, false) => Time::Now(self.order.partition_point(|it| *it < time_ns) as u32),
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Claims, with which the coordinators let one job at a time act on a key.
+//!
+//! A job claims a step before it executes the step, so that simultaneous identical steps execute
+//! once. It also claims each cache entry that it writes, because the coordinators require that.
+
+use std::time::Duration;
+
+use steading_model::Digest;
+use steading_model::limits::FROZEN_MS_MAX;
+use steading_proto::v1::claim_action_response::{Decision, Failed, Published};
+use steading_proto::v1::resolve_claim_request::{Abandoned, Resolution};
+use steading_proto::v1::step_progress::Status;
+use steading_proto::v1::{ClaimActionRequest, Lease, ResolveClaimRequest};
+use tokio::sync::watch;
+
+use super::OUTAGE_WAIT;
+use crate::cluster::client::CoordinatorClient;
+
+/// How long a claim is retried during an outage. The job's lease ends before that.
+const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);
+
+/// A step is shown as waiting if its claim takes longer than this.
+const WAITING_AFTER: Duration = Duration::from_millis(500);
+
+/// Makes claims on behalf of one job.
+#[derive(Debug, Clone)]
+pub struct Claims {
+    pub agents: CoordinatorClient,
+    pub lease: Lease,
+    /// What the current step is waiting for, if anything.
+    pub waits: watch::Sender<Option<Status>>,
+}
+
+/// The coordinators' answer to a claim.
+#[derive(Debug)]
+pub(super) enum Answer {
+    Granted(Claim),
+    /// Another job held the claim, and has stored its result.
+    Published,
+    /// Another job held the claim, and has not stored a result. The blob may describe its failure.
+    NotStored(Digest),
+    Unavailable,
+}
+
+/// A granted claim. If it is not resolved, it ends with the job's lease.
+#[derive(Clone, Debug)]
+pub(super) struct Claim {
+    claims: Claims,
+    scope: String,
+    key: Digest,
+}
+
+impl Claims {
+    /// Waits until no other job holds the claim, which may take as long as an execution.
+    pub(super) async fn claim(&self, scope: &str, key: Digest) -> Answer {
+        let (lease, scope) = (Some(self.lease), scope.to_owned());
+        let request = ClaimActionRequest { lease, action_digest: key.to_string(), scope };
+        let answer = self.agents.call_for(CLAIM_WAIT, &request, async |mut client, request| {
+            client.claim_action(request).await
+        });
+        let answer = answer.await.inspect_err(|status| tracing::warn!(%key, %status, "claim failed"));
+        match answer.ok().and_then(|answer| answer.decision) {
+            Some(Decision::Build(_)) => {
+                Answer::Granted(Claim { claims: self.clone(), scope: request.scope, key })
+            }
+            Some(Decision::Published(_)) => Answer::Published,
+            Some(Decision::Failed(Failed { detail_digest })) => {
+                detail_digest.parse().map_or(Answer::Unavailable, Answer::NotStored)
+            }
+            None => Answer::Unavailable,
+        }
+    }
+
+    /// Like [`Self::claim`], but shows the step as waiting in the meantime.
+    pub(super) async fn claim_visibly(&self, scope: &str, key: Digest) -> Answer {
+        let mut claim = Box::pin(self.claim(scope, key));
+        if let Ok(answer) = tokio::time::timeout(WAITING_AFTER, &mut claim).await {
+            return answer;
+        }
+        self.waits.send_replace(Some(Status::Waiting));
+        let answer = claim.await;
+        self.waits.send_replace(None);
+        answer
+    }
+}
+
+impl Claim {
+    /// Sends the waiting jobs to the cache.
+    pub(super) async fn published(self) {
+        self.resolve(Resolution::Published(Published {})).await;
+    }
+
+    /// Releases all waiting jobs at once. They execute the step, unless they can use the failure
+    /// that `detail` describes.
+    pub(super) async fn not_stored(self, detail: Option<Digest>) {
+        let detail_digest = detail.unwrap_or_else(|| super::digest(b"")).to_string();
+        self.resolve(Resolution::Failed(Failed { detail_digest })).await;
+    }
+
+    /// Passes the claim on to the next waiting job.
+    pub(super) async fn abandoned(self) {
+        self.resolve(Resolution::Abandoned(Abandoned {})).await;
+    }
+
+    async fn resolve(self, resolution: Resolution) {
+        let Self { claims, scope, key } = self;
+        let request = ResolveClaimRequest {
+            lease: Some(claims.lease),
+            action_digest: key.to_string(),
+            resolution: Some(resolution),
+            scope,
+        };
+        let resolve = claims.agents.call_for(OUTAGE_WAIT, &request, async |mut client, request| {
+            client.resolve_claim(request).await
+        });
+        if let Err(status) = Box::pin(resolve).await {
+            tracing::warn!(%key, %status, "cannot resolve the claim");
+        }
+    }
+}

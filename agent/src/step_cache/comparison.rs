@@ -1,0 +1,228 @@
+//! Compares the recorded paths with their state after the step. This yields the step's inputs and
+//! its real changes, and shows whether another process interfered.
+
+use std::collections::HashMap;
+use std::io;
+
+use steading_cas::HoleSkippingReader;
+
+use super::digest_memo::Contents;
+use super::in_parallel;
+use super::inspector::Inspector;
+use super::job_files::{State, changed_meanwhile, join};
+use super::path_tree::{Node, NodeId, PathTree, ROOT};
+use super::selection::Selection;
+use super::trace::{Observed, Usage, UsedPath};
+
+/// The result of the comparison. All lists have parents before their children.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    pub(super) differences: Vec<Difference>,
+    /// Paths that the step created and removed again. They often have random names, so they are
+    /// kept out of the path set. A hit checks them separately.
+    pub(super) temporary: Vec<String>,
+    /// The unchanged inputs that have several names, by device and inode.
+    pub(super) link_sources: HashMap<(u64, u64), String>,
+    /// The first path that a process outside the step has changed.
+    pub(super) interference: Option<String>,
+    /// The paths that the step depends on, with their nodes and their current state.
+    inputs: Vec<(String, NodeId, State)>,
+}
+
+/// A path that the step has changed.
+#[derive(Debug)]
+pub(super) struct Difference {
+    pub(super) path: String,
+    pub(super) node: NodeId,
+    pub(super) before: State,
+    pub(super) after: State,
+    /// Only the mode, the owner or the times have changed.
+    pub(super) is_attributes_only: bool,
+    /// False if `outputs` does not select the change, so that it is undone.
+    pub(super) is_kept: bool,
+}
+
+/// What happened at or below a path.
+#[derive(Clone, Copy, Debug, Default)]
+struct Activity {
+    has_kept: bool,
+    has_undone: bool,
+}
+
+struct Walk<'a> {
+    inspector: &'a Inspector,
+    selection: Option<&'a Selection>,
+    tree: &'a mut PathTree,
+    comparison: Comparison,
+}
+
+impl Comparison {
+    pub(super) fn of(
+        inspector: &Inspector,
+        selection: Option<&Selection>,
+        tree: &mut PathTree,
+    ) -> io::Result<Self> {
+        let mut walk = Walk { inspector, selection, tree, comparison: Self::default() };
+        walk.visit(ROOT, "/", inspector.files.state("/")?, false)?;
+        Ok(walk.comparison)
+    }
+
+    /// Returns the paths that the step depends on, with their state from before the step.
+    pub(super) fn inputs(
+        &self,
+        inspector: &Inspector,
+        tree: &PathTree,
+    ) -> io::Result<(Vec<UsedPath>, Vec<Observed>)> {
+        let input = |(path, id, now): &(String, NodeId, State)| {
+            let node = &tree.nodes[*id];
+            let contents = match &node.contents {
+                Some(contents) => **contents,
+                None if node.usage == Usage::Read => original_contents(inspector, node, path, now)?,
+                None => None,
+            };
+            let listing = node.listing.as_deref().copied();
+            let used = UsedPath {
+                path: path.clone(),
+                usage: node.usage,
+                is_listed: listing.is_some(),
+                is_written: node.is_written && node.usage != Usage::LookUp,
+            };
+            let target = node.target.as_deref().map(str::to_owned);
+            Ok((used, Observed { state: node.before, target, contents, listing }))
+        };
+        Ok(in_parallel(&self.inputs, input)?.into_iter().unzip())
+    }
+}
+
+impl Walk<'_> {
+    /// `in_replaced` is true if the step may have renamed a directory to one of the ancestors.
+    fn visit(&mut self, id: NodeId, path: &str, after: State, in_replaced: bool) -> io::Result<Activity> {
+        let node = &self.tree.nodes[id];
+        let before = node.before;
+        let is_written = node.is_written || in_replaced;
+        let is_replaced = in_replaced || node.is_replaced && (node.is_complete || !before.is_dir());
+        if !self.is_undisturbed(id, path, &after, is_written)? {
+            self.comparison.interference.get_or_insert_with(|| path.to_owned());
+        }
+        if is_written && before == State::Absent && after == State::Absent && !node.is_implied {
+            self.comparison.temporary.push(path.to_owned());
+        } else if !node.is_implied {
+            self.comparison.inputs.push((path.to_owned(), id, after));
+        }
+        let difference = self.note_difference(id, path, after, is_written);
+
+        if is_replaced && after.is_dir() {
+            let entries = self.inspector.files.list(path)?.ok_or_else(|| unreadable(path))?;
+            for (name, _) in entries {
+                self.tree.child(self.inspector, id, &name, &join(path, &name))?;
+            }
+        }
+        let mut below = Activity::default();
+        for (name, child) in self.tree.children(id) {
+            if self.tree.nodes[child].is_ignored {
+                continue;
+            }
+            let path = join(path, &name);
+            let after = if after.is_dir() { self.inspector.files.state(&path)? } else { State::Absent };
+            let activity = self.visit(child, &path, after, is_replaced)?;
+            below.has_kept |= activity.has_kept;
+            below.has_undone |= activity.has_undone;
+        }
+
+        let Some(index) = difference else { return Ok(below) };
+        let is_dir = before.is_dir() || after.is_dir();
+        let is_selected = self.selection.is_none_or(|it| !it.discards(path, is_dir));
+        // A directory must exist if anything in it does.
+        let is_kept = match after.is_dir() {
+            true => is_selected || below.has_kept,
+            false => is_selected && !below.has_undone,
+        };
+        self.comparison.differences[index].is_kept = is_kept;
+        Ok(Activity { has_kept: below.has_kept || is_kept, has_undone: below.has_undone || !is_kept })
+    }
+
+    /// Whether the path's current state is explained by what the step did.
+    fn is_undisturbed(&self, id: NodeId, path: &str, after: &State, is_written: bool) -> io::Result<bool> {
+        let node = &self.tree.nodes[id];
+        if let Some(listing) = node.listing.as_deref().filter(|_| !node.is_complete)
+            && after.is_dir()
+        {
+            let entries = self.tree.original_entries(self.inspector, id, path)?;
+            if self.inspector.listing(path, &entries) != *listing {
+                return Ok(false);
+            }
+        }
+        Ok(match (&node.before, after) {
+            (State::Denied, State::Denied) => true,
+            (State::Denied, _) | (_, State::Denied) => false,
+            _ if is_written => true,
+            (State::Present(before), State::Present(after)) => {
+                // Adding or removing another name of a file changes its ctime.
+                let has_other_names = before.has_other_names || after.has_other_names;
+                let is_same = after.has_contents_of(before)
+                    && (after.changed == before.changed || has_other_names);
+                let is_examined = before.is_file() && node.usage >= Usage::Stat || node.target.is_some();
+                after.mode == before.mode && (is_same || !is_examined)
+            }
+            (before, after) => before == after,
+        })
+    }
+
+    /// Adds a difference if the step has changed the path, and returns its index.
+    fn note_difference(&mut self, id: NodeId, path: &str, after: State, is_written: bool) -> Option<usize> {
+        let node = &self.tree.nodes[id];
+        let (is_changed, is_attributes_only) = match (&node.before, &after) {
+            (State::Present(old), State::Present(new)) if old.kind().is_dir() && after.is_dir() => {
+                let mut children = node.children.values().map(|child| &self.tree.nodes[*child]);
+                let is_used = is_written || children.any(|child| child.is_written);
+                (is_used && old != new, true)
+            }
+            (State::Present(old), State::Present(new)) => {
+                let is_intact = old == new || new.has_contents_of(old) && !node.is_overwritten;
+                if is_intact && new.has_other_names && node.usage == Usage::Read {
+                    self.comparison.link_sources.insert((new.device, new.inode), path.to_owned());
+                }
+                (is_written && old != new, is_intact)
+            }
+            (before, after) => (is_written && before != after, false),
+        };
+        let (differences, before) = (&mut self.comparison.differences, node.before);
+        is_changed.then(|| {
+            let path = path.to_owned();
+            differences.push(Difference { path, node: id, before, after, is_attributes_only, is_kept: true });
+            differences.len() - 1
+        })
+    }
+}
+
+/// Hashes a file that the step has read. `now` is the file's current state.
+///
+/// # Errors
+///
+/// The file has lost its original contents, or contains one of the job's secrets.
+pub(super) fn original_contents(
+    inspector: &Inspector,
+    node: &Node,
+    path: &str,
+    now: &State,
+) -> io::Result<Option<Contents>> {
+    let stats = node.before.stat().zip(now.stat()).filter(|(old, new)| new.has_contents_of(old));
+    let Some((before, now)) = stats else { return Err(changed_meanwhile(path)) };
+    let request = &inspector.request;
+    let scanner = request.secrets.search();
+    let may_hold_secret =
+        before.changed >= request.history.job_start_ns() || inspector.places.belongs_to_job(path);
+    if may_hold_secret
+        && !scanner.has_no_secrets()
+        && let Some((file, _)) = inspector.files.open(path)?
+        && scanner.finds_in_file(HoleSkippingReader::new(file))?
+    {
+        let path = inspector.places.display(path);
+        return Err(io::Error::other(format!("the step read {path}, which contains a secret")));
+    }
+    inspector.contents(path, now)
+}
+
+pub(super) fn unreadable(path: &str) -> io::Error {
+    io::Error::other(format!("the step wrote `{path}`, but may not read it"))
+}

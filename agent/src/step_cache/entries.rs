@@ -1,0 +1,161 @@
+//! Reads and writes the step cache's entries in the action cache.
+//!
+//! | Entry | Key | Value |
+//! | --- | --- | --- |
+//! | Index | The weak key | The latest traces, at most one for each path set |
+//! | Result | The strong key | A [`StepResult`](super::stored_result::StepResult) |
+//! | Last execution | The step's name | The parts of its weak key, to explain a miss |
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use steading_cas::client::actions::{Actions, ActionsError};
+use steading_cas::{ActionEntry, Blobs, BlobsError};
+use steading_model::Digest;
+use steading_proto::reapi;
+
+use super::claims::{Answer, Claims};
+use super::stored_result::{self, Saved, output_file};
+use super::weak_key::{Parts, WeakKey};
+use super::{OUTAGE_WAIT, cannot_store, digest, to_json};
+use crate::util::backoff::retry_transient;
+
+/// Maximum number of traces in an index. A miss evaluates all of them.
+const TRACES_MAX: usize = 8;
+
+/// How long a job waits for the entry of a last execution.
+const EXPLANATION_WAIT: Duration = Duration::from_secs(3);
+
+/// The entries of one step.
+#[derive(Clone, Debug)]
+pub(super) struct Entries {
+    pub(super) blobs: Blobs,
+    pub(super) actions: Actions,
+    pub(super) claims: Option<Claims>,
+    pub(super) key: WeakKey,
+    /// Whether the step may use outside hosts.
+    pub(super) has_network: bool,
+    /// The scope and the key of the step's last execution.
+    pub(super) last_execution: Option<(String, Digest)>,
+}
+
+/// A result and its trace, ready to be published.
+#[derive(Debug)]
+pub(super) struct Publication {
+    pub(super) result: Saved,
+    pub(super) snapshot: blake3::Hash,
+    pub(super) path_set: blake3::Hash,
+    pub(super) trace: Digest,
+}
+
+impl Entries {
+    /// Returns the key that is derived from the weak key and `detail`. An empty detail gives the
+    /// index's key, and the hash of a snapshot gives the strong key.
+    pub(super) fn key(&self, detail: &[u8]) -> Digest {
+        digest(&self.action(detail))
+    }
+
+    /// Returns the digests of the traces in `scope`, the latest first.
+    pub(super) async fn traces(&self, scope: &str) -> Vec<Digest> {
+        let files = self.get(scope, b"").await.map(|entry| entry.result.output_files);
+        files.iter().flatten().filter_map(|file| stored_result::digest(&file.digest)).collect()
+    }
+
+    /// Looks up an entry. An error counts as a miss.
+    pub(super) async fn get(&self, scope: &str, detail: &[u8]) -> Option<ActionEntry> {
+        let key = self.key(detail);
+        let get = || self.actions.get_action_result(scope, &key);
+        let entry = retry_transient(OUTAGE_WAIT, ActionsError::is_transient, get).await;
+        entry.inspect_err(|error| tracing::warn!(%key, %error, "step cache lookup failed")).ok()?
+    }
+
+    pub(super) async fn blob(&self, digest: &Digest) -> Option<Bytes> {
+        retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, || self.blobs.get(digest)).await.ok()?
+    }
+
+    pub(super) async fn upload(&self, result: &Saved, more: &[Digest]) -> io::Result<()> {
+        let blobs = [&result.blobs, more].concat();
+        let upload =
+            || async { tokio::try_join!(self.blobs.upload_tree(&result.tree), self.blobs.upload(&blobs)) };
+        let uploaded = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, upload));
+        uploaded.await.map(drop).map_err(|error| cannot_store(&error))
+    }
+
+    /// Stores a result, and then puts its trace at the front of the index.
+    pub(super) async fn publish(&self, scope: &str, publication: Publication) -> io::Result<()> {
+        let Publication { result, snapshot, path_set, trace } = publication;
+        let actions = [snapshot.as_bytes(), &[][..]].map(|detail| self.action(detail));
+        let put = || self.blobs.put_many(actions.to_vec());
+        let put = retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, put);
+        let (put, uploaded) = tokio::join!(put, self.upload(&result, std::slice::from_ref(&trace)));
+        put.map_err(|error| cannot_store(&error)).and(uploaded)?;
+        Box::pin(self.write(scope, snapshot.as_bytes(), async { result.message })).await?;
+        let index = async {
+            let name = path_set.to_hex();
+            let earlier = self.get(scope, b"").await.into_iter().flat_map(|it| it.result.output_files);
+            let files = [output_file(&name, &trace)].into_iter();
+            let files = files.chain(earlier.filter(|file| file.path != *name)).take(TRACES_MAX);
+            reapi::ActionResult { output_files: files.collect(), ..<_>::default() }
+        };
+        Box::pin(self.write(scope, b"", index)).await
+    }
+
+    /// Returns the parts of the weak key with which the step was last stored.
+    pub(super) async fn last_parts(&self) -> Option<Parts> {
+        let (scope, key) = self.last_execution.as_ref()?;
+        let entry = tokio::time::timeout(EXPLANATION_WAIT, self.actions.get_action_result(scope, key));
+        serde_json::from_slice(&entry.await.ok()?.ok()??.result.stdout_raw).ok()
+    }
+
+    pub(super) async fn set_last_parts(&self) {
+        let Some((scope, key)) = &self.last_execution else { return };
+        let entry = reapi::ActionResult { stdout_raw: to_json(&self.key.parts), ..<_>::default() };
+        let update = self.actions.update_action_result(scope, key, entry);
+        let _ = tokio::time::timeout(EXPLANATION_WAIT, Box::pin(update)).await;
+    }
+
+    /// Writes an entry. No other job writes it between the evaluation of `value` and the write.
+    async fn write(
+        &self,
+        scope: &str,
+        detail: &[u8],
+        value: impl Future<Output = reapi::ActionResult>,
+    ) -> io::Result<()> {
+        static LOCAL_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let key = self.key(detail);
+        let update = async {
+            let value = value.await;
+            let update = || self.actions.update_action_result(scope, &key, value.clone());
+            let updated = retry_transient(OUTAGE_WAIT, ActionsError::is_transient, update).await;
+            updated.map_err(|error| cannot_store(&error))
+        };
+        let (Actions::Remote(_), Some(claims)) = (&self.actions, &self.claims) else {
+            let _writer = LOCAL_WRITER.lock().await;
+            return update.await;
+        };
+        let Answer::Granted(claim) = claims.claim(scope, key).await else {
+            return Err(io::Error::other("the coordinators did not allow storing the result"));
+        };
+        let updated = update.await;
+        // Every writer abandons its claim, so that the claim passes to the next writer.
+        claim.abandoned().await;
+        updated
+    }
+
+    /// Returns the REAPI `Action` whose digest is a key. The coordinators read its platform
+    /// properties to decide whether a regular run may write it to the trusted scope.
+    fn action(&self, detail: &[u8]) -> Bytes {
+        let network = if self.has_network { "host" } else { "none" };
+        let properties = [("isolation", "enforced"), ("network", network)].map(|(name, value)| {
+            reapi::platform::Property { name: name.to_owned(), value: value.to_owned() }
+        });
+        let action = reapi::Action {
+            salt: blake3::keyed_hash(self.key.hash.as_bytes(), detail).as_bytes().to_vec(),
+            platform: Some(reapi::Platform { properties: properties.into() }),
+            ..<_>::default()
+        };
+        action.encode_to_vec().into()
+    }
+}

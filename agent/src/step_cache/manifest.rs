@@ -1,0 +1,103 @@
+//! The stored description of a step's changes to the file system.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Files up to this many bytes share blobs. One blob for each small file would cost as much as the
+/// installation that wrote the files.
+pub(super) const PACKED_BYTES_MAX: u64 = 256 << 10;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    /// Parents come before their children.
+    pub(super) changes: Vec<Change>,
+    /// The digests of the blobs that hold the files' contents.
+    pub(super) blobs: Vec<String>,
+    /// Paths that the step created and removed again. A hit requires them to be absent.
+    pub(super) temporary: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Change {
+    pub(super) path: String,
+    pub(super) entry: Entry,
+    /// The file type and the permission bits.
+    pub(super) mode: u32,
+    /// The UID and GID, unless they are the job's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<(u32, u32)>,
+    pub(super) time: Time,
+}
+
+/// What a path holds after the step.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Entry {
+    Nothing,
+    /// The same entry as before, with new attributes.
+    Same,
+    Directory,
+    File(Extent),
+    /// Another name of the file at this path.
+    HardLink(String),
+    Symlink(String),
+    /// A named pipe or a socket.
+    Special,
+}
+
+/// The location of a file's contents.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Extent {
+    /// An index into [`Manifest::blobs`].
+    pub(super) blob: usize,
+    pub(super) offset: u64,
+    pub(super) size: u64,
+    /// A short hash of the contents, for comparing two results.
+    pub(super) hash: u32,
+}
+
+/// How a hit chooses a modification time.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Time {
+    Unchanged,
+    /// Nanoseconds since the Unix epoch.
+    Exact(i64),
+    /// The current time, plus this many nanoseconds to preserve the order of the outputs.
+    Now(u32),
+    /// The current time, rounded down to a whole second.
+    NowRounded,
+    /// The time that this input had before the step, as after `cp -p`.
+    Of(String),
+    OfRounded(String),
+}
+
+impl Manifest {
+    /// Returns the paths to which the two manifests give different contents or modes.
+    pub(super) fn differences<'a>(&'a self, other: &'a Self) -> Vec<&'a String> {
+        let [ours, theirs] = [self, other].map(|manifest| {
+            let changes = manifest.changes.iter().filter(|it| !it.is_directory_attributes());
+            BTreeMap::from_iter(changes.map(|change| (&change.path, change)))
+        });
+        let is_same = |path| ours.get(path).zip(theirs.get(path)).is_some_and(|(a, b)| a.is_like(b));
+        let added = theirs.keys().filter(|path| !ours.contains_key(*path));
+        ours.keys().chain(added).copied().filter(|path| !is_same(*path)).collect()
+    }
+}
+
+impl Change {
+    pub(super) fn is_dir(&self) -> bool {
+        rustix::fs::FileType::from_raw_mode(self.mode).is_dir()
+    }
+
+    pub(super) fn is_directory_attributes(&self) -> bool {
+        self.entry == Entry::Same && self.is_dir()
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        let has_same_entry = match (&self.entry, &other.entry) {
+            (Entry::File(a), Entry::File(b)) => (a.size, a.hash) == (b.size, b.hash),
+            (a, b) => a == b,
+        };
+        has_same_entry && self.mode == other.mode
+    }
+}

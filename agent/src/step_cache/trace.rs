@@ -1,0 +1,256 @@
+//! Traces, which record what one execution depended on, and the strong keys computed from them.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io;
+
+use rustix::fs::FileType;
+use serde::{Deserialize, Serialize};
+
+use super::digest_memo::Contents;
+use super::history::is_whole_second;
+use super::inspector::Inspector;
+use super::job_files::{Stat, State, split};
+use super::{in_parallel, short, system_tables};
+
+/// How much of an entry a step depends on. Each level includes the lower ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Usage {
+    /// Its existence, type, permissions and symlink target.
+    LookUp,
+    /// Its size and modification time.
+    Stat,
+    Read,
+}
+
+/// The things that an execution depended on, without their state.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct PathSet {
+    pub(super) paths: Vec<UsedPath>,
+    /// The per-run variables that a file named.
+    pub(super) variables: Vec<String>,
+    /// The local endpoints at which the step found no server.
+    pub(super) closed: Vec<String>,
+    /// Whether it matters that the job had no other processes.
+    pub(super) sees_processes: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UsedPath {
+    pub(super) path: String,
+    pub(super) usage: Usage,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_listed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_written: bool,
+}
+
+/// The state of one [`UsedPath`].
+#[derive(Debug)]
+pub(super) struct Observed {
+    pub(super) state: State,
+    pub(super) target: Option<String>,
+    pub(super) contents: Option<Contents>,
+    pub(super) listing: Option<[u8; 32]>,
+}
+
+/// A path set, with a summary of the state that an execution found. It is stored as a blob.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Trace {
+    pub(super) set: PathSet,
+    pub(super) summaries: Vec<Summary>,
+}
+
+/// Short hashes of the state, the time and the writer of one element of a path set. The first is
+/// zero for an absent path. They serve only to explain a miss.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Summary(u32, u32, u32);
+
+/// The state of a whole path set.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    /// Together with the weak key, this is the strong key.
+    pub(super) hash: blake3::Hash,
+    pub(super) summaries: Vec<Summary>,
+}
+
+/// How a modification time is keyed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stamp {
+    Unkeyed,
+    Exact(i64),
+    /// The time lies in this step of the job. `adjusted_by` is a step that changed the file
+    /// afterwards, and may have set the time.
+    Step { index: usize, fingerprint: Option<[u8; 32]>, adjusted_by: Option<[u8; 32]> },
+}
+
+impl PathSet {
+    /// Computes the current state of the set.
+    pub(super) fn evaluate(&self, inspector: &Inspector) -> io::Result<Snapshot> {
+        let observed = in_parallel(&self.paths, |used| observe(inspector, used))?;
+        self.snapshot(inspector, &observed)
+    }
+
+    /// Hashes the set together with `observed`, which has one element for each path.
+    pub(super) fn snapshot(&self, inspector: &Inspector, observed: &[Observed]) -> io::Result<Snapshot> {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(self.id().as_bytes());
+        let mut summaries = Vec::with_capacity(observed.len());
+        let times = times(inspector, &self.paths, observed);
+        for ((used, observed), (time, writer)) in self.paths.iter().zip(observed).zip(times) {
+            let state = self.hash_state(inspector, used, observed)?;
+            hasher.update(state.as_bytes()).update(&time.to_le_bytes()).update(&writer);
+            let state = if observed.state == State::Absent { 0 } else { short(&state) | 1 };
+            summaries.push(Summary(state, (time ^ time >> 32) as u32, short(&writer.into())));
+        }
+        let request = &inspector.request;
+        let variables = self.variables.iter().map(|name| format!("{:?}", request.variable(name)));
+        let closed = self.closed.iter().map(|it| request.sockets.is_closed(it).to_string());
+        let is_alone = self.sees_processes.then(|| request.is_alone.to_string());
+        for value in variables.chain(closed).chain(is_alone) {
+            let hash = blake3::hash(value.as_bytes());
+            hasher.update(hash.as_bytes());
+            summaries.push(Summary(short(&hash), 0, 0));
+        }
+        Ok(Snapshot { hash: hasher.finalize(), summaries })
+    }
+
+    pub(super) fn id(&self) -> blake3::Hash {
+        blake3::hash(&super::to_json(self))
+    }
+
+    fn hash_state(
+        &self,
+        inspector: &Inspector,
+        used: &UsedPath,
+        Observed { state, target, contents, listing }: &Observed,
+    ) -> io::Result<blake3::Hash> {
+        let mut hasher = blake3::Hasher::new();
+        let State::Present(stat) = state else {
+            return Ok(hasher.update(&[u8::from(*state == State::Denied)]).finalize());
+        };
+        hasher.update(&stat.mode.to_le_bytes());
+        hasher.update(&[u8::from(stat.owner.0 == inspector.files.user.0)]);
+        hasher.update(target.as_deref().unwrap_or_default().as_bytes());
+        hasher.update(listing.as_ref().map_or(&[], |it| it));
+        if !stat.is_file() || used.usage == Usage::LookUp {
+            return Ok(hasher.finalize());
+        }
+        let names = || HashSet::from_iter(self.paths.iter().map(|it| split(&it.path).1));
+        if !used.is_written
+            && let Some(table) = system_tables::reduce(&inspector.files, &used.path, names)?
+        {
+            return Ok(hasher.update(&table).finalize());
+        }
+        hasher.update(&stat.size.to_le_bytes());
+        match contents {
+            Some(contents) => hasher.update(&contents.hash),
+            // A step can execute a file that it may not read.
+            None if used.usage == Usage::Read => hasher.update(&stat.modified.to_le_bytes()),
+            None => &mut hasher,
+        };
+        Ok(hasher.finalize())
+    }
+}
+
+impl Trace {
+    /// Describes the first difference between the traced execution and `now`. Differences in
+    /// contents come first, because they usually cause the differences in times.
+    pub(super) fn difference(&self, inspector: &Inspector, now: &Snapshot) -> Option<String> {
+        let pairs = || self.summaries.iter().zip(&now.summaries);
+        let paths = || self.set.paths.iter().zip(pairs());
+        let display = |used: &UsedPath| inspector.places.display(&used.path);
+        let changed = || paths().filter(|(_, (before, now))| before.0 != now.0);
+        if let Some((used, (before, now))) = changed().min_by_key(|(used, _)| used.is_listed) {
+            return Some(match (before.0, now.0) {
+                (0, _) => format!("{} was added", display(used)),
+                (_, 0) => format!("{} was removed", display(used)),
+                _ if used.is_listed => format!("the entries of {} changed", display(used)),
+                _ => format!("{} changed", display(used)),
+            });
+        }
+        let variables = self.set.variables.iter().map(|it| format!("the variable `{it}` changed"));
+        let closed = self.set.closed.iter().map(|it| format!("a server now listens on {it}"));
+        let processes = "an earlier step left a process running".to_owned();
+        let others = variables.chain(closed).chain([processes]);
+        let mut others = others.zip(pairs().skip(self.set.paths.len()));
+        others.find(|(_, (before, now))| before != now).map(|it| it.0).or_else(|| {
+            let (used, (before, now)) = paths().find(|(_, (before, now))| before != now)?;
+            Some(match before.1 == now.1 {
+                true => format!("the earlier step that wrote {} changed", display(used)),
+                false => format!("the modification time of {} changed", display(used)),
+            })
+        })
+    }
+}
+
+fn observe(inspector: &Inspector, used: &UsedPath) -> io::Result<Observed> {
+    let (files, path) = (&inspector.files, used.path.as_str());
+    let state = files.state(path)?;
+    let mut observed = Observed { state, target: None, contents: None, listing: None };
+    let Some(stat) = state.stat() else { return Ok(observed) };
+    // These fail if a directory on the way has become a symlink. The directory's own state then
+    // rules out a hit.
+    match stat.kind() {
+        FileType::Symlink => observed.target = files.read_link(path).ok(),
+        FileType::RegularFile if used.usage == Usage::Read => {
+            observed.contents = inspector.contents(path, stat).ok().flatten();
+        }
+        FileType::Directory if used.is_listed => {
+            let entries = files.list(path).ok();
+            observed.listing = entries.map(|it| inspector.listing(path, &it.unwrap_or_default()));
+        }
+        _ => (),
+    }
+    Ok(observed)
+}
+
+/// Returns, for each path, a number for its time and a fingerprint of the steps that decided it.
+fn times(inspector: &Inspector, paths: &[UsedPath], observed: &[Observed]) -> Vec<(i64, [u8; 32])> {
+    let stamp = |(used, observed): (&UsedPath, &Observed)| match &observed.state {
+        State::Present(stat) if used.usage >= Usage::Stat => stamp(inspector, &used.path, stat),
+        _ => Stamp::Unkeyed,
+    };
+    let stamps = Vec::from_iter(paths.iter().zip(observed).map(stamp));
+    // For each step that wrote one of the paths: how many files it wrote.
+    let mut files = BTreeMap::new();
+    for (stamp, observed) in stamps.iter().zip(observed) {
+        if let Stamp::Step { index, .. } = stamp {
+            *files.entry(*index).or_insert(0) += usize::from(!observed.state.is_dir());
+        }
+    }
+    let keyed = |stamp| match stamp {
+        Stamp::Unkeyed => (0, [0; 32]),
+        Stamp::Exact(time_ns) => (time_ns, [1; 32]),
+        Stamp::Step { index, fingerprint, adjusted_by } => {
+            let fingerprint = fingerprint.filter(|_| files[&index] > 1);
+            let steps = [fingerprint, adjusted_by].map(Option::unwrap_or_default);
+            (files.range(..=index).count() as i64, blake3::hash(steps.as_flattened()).into())
+        }
+    };
+    stamps.into_iter().map(keyed).collect()
+}
+
+fn stamp(inspector: &Inspector, path: &str, stat: &Stat) -> Stamp {
+    let (history, places) = (&inspector.request.history, &inspector.places);
+    let changed_by = history.step_at(stat.changed);
+    if !history.contains(stat.modified, history.step_start_ns()) || history.is_unreliable {
+        let is_deliberate = changed_by.is_some() && places.belongs_to_job(path)
+            || stat.is_file() && places.is_in_shared_home(path);
+        return if is_deliberate { Stamp::Exact(stat.modified) } else { Stamp::Unkeyed };
+    }
+    // Nearly every step examines and changes the job's top directories.
+    let is_dir = stat.kind().is_dir();
+    if is_dir && places.in_workspace(path).is_none() {
+        return Stamp::Unkeyed;
+    }
+    // A rounded time falls into an earlier step by chance.
+    let is_rounded = is_whole_second(stat.modified);
+    let written_by = if is_rounded { changed_by } else { history.step_at(stat.modified) };
+    let Some((index, step)) = written_by else { return Stamp::Unkeyed };
+    let adjusted_by = changed_by.filter(|(other, _)| !is_dir && (is_rounded || *other != index));
+    Stamp::Step {
+        index,
+        fingerprint: step.runs_processes.then_some(step.fingerprint),
+        adjusted_by: adjusted_by.map(|(_, step)| step.fingerprint),
+    }
+}
