@@ -103,17 +103,23 @@ fn entry(
         FileType::RegularFile if before.stat().is_some_and(is_shared) => {
             return refuse("has other hard links");
         }
-        FileType::RegularFile => match names.entry((stat.device, stat.inode)).or_insert(path.clone()) {
-            first if first == path => Entry::File(Extent::default()),
-            first => Entry::HardLink(first.clone()),
-        },
+        FileType::RegularFile => {
+            match names.entry((stat.device, stat.inode)).or_insert(path.clone()) {
+                first if first == path => Entry::File(Extent::default()),
+                first => Entry::HardLink(first.clone()),
+            }
+        }
         _ => return refuse("is a device"),
     })
 }
 
 /// Searches everything before anything is stored, because one output may be a compressed copy of
 /// another.
-fn refuse_secrets(inspector: &Inspector, changes: &[Change], outputs: &[Output<'_>]) -> io::Result<()> {
+fn refuse_secrets(
+    inspector: &Inspector,
+    changes: &[Change],
+    outputs: &[Output<'_>],
+) -> io::Result<()> {
     let scanner = inspector.request.secrets.search();
     if scanner.has_no_secrets() {
         return Ok(());
@@ -193,7 +199,9 @@ fn open(inspector: &Inspector, Output { path, stat, .. }: &Output<'_>) -> io::Re
     let length = rustix::fs::flistxattr(&file, &mut names).unwrap_or(0);
     if names[..length].split(|it| *it == 0).any(|it| !matches!(it, b"" | b"security.selinux")) {
         let path = inspector.places.display(path);
-        return Err(io::Error::other(format!("the step wrote {path}, which has extended attributes")));
+        return Err(io::Error::other(format!(
+            "the step wrote {path}, which has extended attributes"
+        )));
     }
     Ok(file)
 }
@@ -235,7 +243,9 @@ impl<'a> Clock<'a> {
         let input = self.inputs.get(&time_ns).map(|path| (*path).to_owned());
         match (input, is_whole_second(time_ns)) {
             _ if was_same && difference.is_attributes_only => Time::Unchanged,
-            _ if !self.inspector.request.history.contains(time_ns, self.now_ns) => Time::Exact(time_ns),
+            _ if !self.inspector.request.history.contains(time_ns, self.now_ns) => {
+                Time::Exact(time_ns)
+            }
             (_, false) if was_same => Time::Of(difference.path.clone()),
             (Some(path), false) => Time::Of(path),
             (Some(path), true) => Time::OfRounded(path),

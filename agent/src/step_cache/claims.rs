@@ -58,7 +58,8 @@ impl Claims {
         let answer = self.agents.call_for(CLAIM_WAIT, &request, async |mut client, request| {
             client.claim_action(request).await
         });
-        let answer = answer.await.inspect_err(|status| tracing::warn!(%key, %status, "claim failed"));
+        let answer =
+            answer.await.inspect_err(|status| tracing::warn!(%key, %status, "claim failed"));
         match answer.ok().and_then(|answer| answer.decision) {
             Some(Decision::Build(_)) => {
                 Answer::Granted(Claim { claims: self.clone(), scope: request.scope, key })

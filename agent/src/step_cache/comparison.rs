@@ -96,7 +96,13 @@ impl Comparison {
 
 impl Walk<'_> {
     /// `in_replaced` is true if the step may have renamed a directory to one of the ancestors.
-    fn visit(&mut self, id: NodeId, path: &str, after: State, in_replaced: bool) -> io::Result<Activity> {
+    fn visit(
+        &mut self,
+        id: NodeId,
+        path: &str,
+        after: State,
+        in_replaced: bool,
+    ) -> io::Result<Activity> {
         let node = &self.tree.nodes[id];
         let before = node.before;
         let is_written = node.is_written || in_replaced;
@@ -123,7 +129,8 @@ impl Walk<'_> {
                 continue;
             }
             let path = join(path, &name);
-            let after = if after.is_dir() { self.inspector.files.state(&path)? } else { State::Absent };
+            let after =
+                if after.is_dir() { self.inspector.files.state(&path)? } else { State::Absent };
             let activity = self.visit(child, &path, after, is_replaced)?;
             below.has_kept |= activity.has_kept;
             below.has_undone |= activity.has_undone;
@@ -138,11 +145,20 @@ impl Walk<'_> {
             false => is_selected && !below.has_undone,
         };
         self.comparison.differences[index].is_kept = is_kept;
-        Ok(Activity { has_kept: below.has_kept || is_kept, has_undone: below.has_undone || !is_kept })
+        Ok(Activity {
+            has_kept: below.has_kept || is_kept,
+            has_undone: below.has_undone || !is_kept,
+        })
     }
 
     /// Whether the path's current state is explained by what the step did.
-    fn is_undisturbed(&self, id: NodeId, path: &str, after: &State, is_written: bool) -> io::Result<bool> {
+    fn is_undisturbed(
+        &self,
+        id: NodeId,
+        path: &str,
+        after: &State,
+        is_written: bool,
+    ) -> io::Result<bool> {
         let node = &self.tree.nodes[id];
         if let Some(listing) = node.listing.as_deref().filter(|_| !node.is_complete)
             && after.is_dir()
@@ -161,7 +177,8 @@ impl Walk<'_> {
                 let has_other_names = before.has_other_names || after.has_other_names;
                 let is_same = after.has_contents_of(before)
                     && (after.changed == before.changed || has_other_names);
-                let is_examined = before.is_file() && node.usage >= Usage::Stat || node.target.is_some();
+                let is_examined =
+                    before.is_file() && node.usage >= Usage::Stat || node.target.is_some();
                 after.mode == before.mode && (is_same || !is_examined)
             }
             (before, after) => before == after,
@@ -169,7 +186,13 @@ impl Walk<'_> {
     }
 
     /// Adds a difference if the step has changed the path, and returns its index.
-    fn note_difference(&mut self, id: NodeId, path: &str, after: State, is_written: bool) -> Option<usize> {
+    fn note_difference(
+        &mut self,
+        id: NodeId,
+        path: &str,
+        after: State,
+        is_written: bool,
+    ) -> Option<usize> {
         let node = &self.tree.nodes[id];
         let (is_changed, is_attributes_only) = match (&node.before, &after) {
             (State::Present(old), State::Present(new)) if old.kind().is_dir() && after.is_dir() => {
@@ -189,7 +212,14 @@ impl Walk<'_> {
         let (differences, before) = (&mut self.comparison.differences, node.before);
         is_changed.then(|| {
             let path = path.to_owned();
-            differences.push(Difference { path, node: id, before, after, is_attributes_only, is_kept: true });
+            differences.push(Difference {
+                path,
+                node: id,
+                before,
+                after,
+                is_attributes_only,
+                is_kept: true,
+            });
             differences.len() - 1
         })
     }

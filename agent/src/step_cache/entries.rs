@@ -72,13 +72,16 @@ impl Entries {
     }
 
     pub(super) async fn blob(&self, digest: &Digest) -> Option<Bytes> {
-        retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, || self.blobs.get(digest)).await.ok()?
+        retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, || self.blobs.get(digest))
+            .await
+            .ok()?
     }
 
     pub(super) async fn upload(&self, result: &Saved, more: &[Digest]) -> io::Result<()> {
         let blobs = [&result.blobs, more].concat();
-        let upload =
-            || async { tokio::try_join!(self.blobs.upload_tree(&result.tree), self.blobs.upload(&blobs)) };
+        let upload = || async {
+            tokio::try_join!(self.blobs.upload_tree(&result.tree), self.blobs.upload(&blobs))
+        };
         let uploaded = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, upload));
         uploaded.await.map(drop).map_err(|error| cannot_store(&error))
     }
@@ -94,7 +97,8 @@ impl Entries {
         Box::pin(self.write(scope, snapshot.as_bytes(), async { result.message })).await?;
         let index = async {
             let name = path_set.to_hex();
-            let earlier = self.get(scope, b"").await.into_iter().flat_map(|it| it.result.output_files);
+            let earlier =
+                self.get(scope, b"").await.into_iter().flat_map(|it| it.result.output_files);
             let files = [output_file(&name, &trace)].into_iter();
             let files = files.chain(earlier.filter(|file| file.path != *name)).take(TRACES_MAX);
             reapi::ActionResult { output_files: files.collect(), ..<_>::default() }
@@ -105,7 +109,8 @@ impl Entries {
     /// Returns the parts of the weak key with which the step was last stored.
     pub(super) async fn last_parts(&self) -> Option<Parts> {
         let (scope, key) = self.last_execution.as_ref()?;
-        let entry = tokio::time::timeout(EXPLANATION_WAIT, self.actions.get_action_result(scope, key));
+        let entry =
+            tokio::time::timeout(EXPLANATION_WAIT, self.actions.get_action_result(scope, key));
         serde_json::from_slice(&entry.await.ok()?.ok()??.result.stdout_raw).ok()
     }
 

@@ -141,12 +141,18 @@ impl Record {
         } else if exit.out_of_memory.is_some() || exit.out_of_processes.is_some() {
             return refuse("the step ran out of memory or processes");
         } else if sees_processes && !request.is_alone {
-            return refuse("the step may interact with a process that an earlier step left running");
+            return refuse(
+                "the step may interact with a process that an earlier step left running",
+            );
         } else if let Some(endpoint) = closed.iter().find(|it| !request.sockets.is_closed(it)) {
             return refuse(&format!("another process listens on {endpoint}"));
         } else if !scanner.shares_results_with(&request.secrets.search()) {
             return refuse("the step masked a value with `add-mask`");
-        } else if command_files(&effects).into_iter().chain([&log[..]]).any(|it| scanner.finds_in(it)) {
+        } else if command_files(&effects)
+            .into_iter()
+            .chain([&log[..]])
+            .any(|it| scanner.finds_in(it))
+        {
             return refuse("the step's log or outputs contain a secret");
         }
 
@@ -157,7 +163,8 @@ impl Record {
         if names.any(|path| scanner.finds_in(to_os_name(path).as_bytes())) {
             return refuse("the step used a path that contains a secret");
         }
-        let mentions = observed.iter().filter_map(|it| it.contents).fold(0, |all, it| all | it.mentions);
+        let mentions =
+            observed.iter().filter_map(|it| it.contents).fold(0, |all, it| all | it.mentions);
         let mut variables = Vec::new();
         for (name, value) in inspector.variables.mentioned(mentions) {
             if request.holds_secret(value) {
@@ -168,7 +175,8 @@ impl Record {
         let (manifest, contents) = capture(&inspector, store, &comparison, (&paths, &observed))?;
         drop(comparison);
 
-        let set = PathSet { paths, variables, closed: closed.into_iter().collect(), sees_processes };
+        let set =
+            PathSet { paths, variables, closed: closed.into_iter().collect(), sees_processes };
         let (snapshot, path_set) = (set.snapshot(&inspector, &observed)?, set.id());
         drop(observed);
         let trace = to_json(&Trace { set, summaries: snapshot.summaries });

@@ -33,7 +33,8 @@ pub(super) fn interpreter(file: &File) -> Option<PathBuf> {
 fn loader(file: &File, header: &[u8]) -> Option<Vec<u8>> {
     let (offset, count) = (number(header, 32, 8)?, number(header, 56, 2)?);
     let table = read(file, offset, count as usize * PROGRAM_HEADER_BYTES)?;
-    let entry = table.chunks(PROGRAM_HEADER_BYTES).find(|it| number(it, 0, 4) == Some(PT_INTERP))?;
+    let entry =
+        table.chunks(PROGRAM_HEADER_BYTES).find(|it| number(it, 0, 4) == Some(PT_INTERP))?;
     read(file, number(entry, 8, 8)?, nix::libc::PATH_MAX as usize)
 }
 

@@ -73,7 +73,8 @@ impl JobFiles {
     /// Resolves the symlinks in `path`. A path that does not exist is returned unchanged.
     pub(super) fn canonical(&self, path: &Path) -> String {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let open = rustix::fs::openat2(&self.root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
+        let open =
+            rustix::fs::openat2(&self.root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
         let resolved = open.ok().and_then(|it| fs::read_link(descriptor_path(&it)).ok());
         to_tree_name(resolved.as_deref().unwrap_or(path).as_os_str().as_bytes()).into_owned()
     }
@@ -163,7 +164,13 @@ impl JobFiles {
     pub(super) fn link(&self, from: &str, to: &str) -> io::Result<()> {
         let (parent, new) = split(to);
         self.at(from, |dir, old| {
-            rustix::fs::linkat(dir, old, self.open_dir(parent)?, &*to_os_name(new), AtFlags::empty())
+            rustix::fs::linkat(
+                dir,
+                old,
+                self.open_dir(parent)?,
+                &*to_os_name(new),
+                AtFlags::empty(),
+            )
         })
     }
 
@@ -182,7 +189,9 @@ impl JobFiles {
 
     pub(super) fn set_modified(&self, path: &str, time_ns: i64) -> io::Result<()> {
         let times = timestamps(time_ns);
-        self.at(path, |dir, name| rustix::fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW))
+        self.at(path, |dir, name| {
+            rustix::fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW)
+        })
     }
 
     /// Removes whatever is at `path`, including read-only directories.
@@ -209,7 +218,8 @@ impl JobFiles {
     }
 
     fn as_job<T>(&self, operation: impl FnOnce() -> T) -> T {
-        let _user = self.agent_groups.as_deref().map(|groups| ThreadUser::switch(self.user, groups));
+        let _user =
+            self.agent_groups.as_deref().map(|groups| ThreadUser::switch(self.user, groups));
         operation()
     }
 }

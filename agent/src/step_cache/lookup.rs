@@ -69,7 +69,9 @@ impl Lookup {
                 let Some(evaluation) = self.evaluate(trace).await else { continue };
                 let snapshot = evaluation.snapshot;
                 self.latest.get_or_insert(evaluation);
-                let Some(entry) = self.entries.get(scope, snapshot.as_bytes()).await else { continue };
+                let Some(entry) = self.entries.get(scope, snapshot.as_bytes()).await else {
+                    continue;
+                };
                 let max_age = request.spec.network_max_age_s.map(Duration::from_secs);
                 if max_age.is_some_and(|max_age| stored_result::age(&entry.result) > max_age) {
                     self.obstacle = Some("the stored result is older than `max-age`".to_owned());
@@ -107,10 +109,13 @@ impl Lookup {
     pub(super) async fn apply(&mut self, found: Found) -> Option<Found> {
         let blobs = &self.entries.blobs;
         let fetch = || blobs.fetch_tree(&found.tree);
-        let fetched = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, fetch)).await;
+        let fetched =
+            Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, fetch)).await;
         let (inspector, store) = (Arc::clone(&self.inspector), blobs.local()?.clone());
         let applied = match &fetched {
-            Ok(_) => off_thread(move || apply(&inspector, &store, &found.result).map(|()| found)).await,
+            Ok(_) => {
+                off_thread(move || apply(&inspector, &store, &found.result).map(|()| found)).await
+            }
             Err(error) => Err(io::Error::other(format_error_chain(error))),
         };
         match applied {
@@ -134,7 +139,10 @@ impl Lookup {
             let trace: Trace = serde_json::from_slice(&bytes).ok()?;
             let snapshot = trace.set.evaluate(&inspector).ok()?;
             inspector.memo.save();
-            Some(Evaluation { difference: trace.difference(&inspector, &snapshot), snapshot: snapshot.hash })
+            Some(Evaluation {
+                difference: trace.difference(&inspector, &snapshot),
+                snapshot: snapshot.hash,
+            })
         });
         self.evaluated.entry(trace).or_insert(evaluation.await).clone()
     }
@@ -142,7 +150,8 @@ impl Lookup {
     async fn load(&self, message: &reapi::ActionResult, snapshot: blake3::Hash) -> Option<Found> {
         let load = || StepResult::load(&self.entries.blobs, message);
         let result = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, load));
-        let (key, tree) = (self.entries.key(snapshot.as_bytes()), stored_result::tree_root(message)?);
+        let (key, tree) =
+            (self.entries.key(snapshot.as_bytes()), stored_result::tree_root(message)?);
         Some(Found { key, info: None, result: result.await.ok()??, tree })
     }
 }

@@ -78,7 +78,8 @@ impl Manifest {
             let changes = manifest.changes.iter().filter(|it| !it.is_directory_attributes());
             BTreeMap::from_iter(changes.map(|change| (&change.path, change)))
         });
-        let is_same = |path| ours.get(path).zip(theirs.get(path)).is_some_and(|(a, b)| a.is_like(b));
+        let is_same =
+            |path| ours.get(path).zip(theirs.get(path)).is_some_and(|(a, b)| a.is_like(b));
         let added = theirs.keys().filter(|path| !ours.contains_key(*path));
         ours.keys().chain(added).copied().filter(|path| !is_same(*path)).collect()
     }

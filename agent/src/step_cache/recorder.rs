@@ -17,6 +17,7 @@ use steading_cas::fs::name_encoding::to_tree_name;
 use steading_observe::{Access, Address, Location, Observer, Operation, Verdict};
 use tokio_util::sync::CancellationToken;
 
+use super::Uncacheable;
 use super::comparison::original_contents;
 use super::contacts::{Contacts, Peer};
 use super::inspector::Inspector;
@@ -25,7 +26,6 @@ use super::job_files::{Stat, join};
 use super::path_tree::{NodeId, PathTree, Resolved};
 use super::selection::Selection;
 use super::trace::Usage;
-use super::Uncacheable;
 
 /// Maximum length of a chain of interpreters, as in the kernel.
 const INTERPRETERS_MAX: usize = 6;
@@ -258,7 +258,10 @@ impl Recorder {
     /// Returns the file's current attributes if it still has its original contents.
     fn original_stat(&self, id: NodeId, path: &str) -> io::Result<Option<Stat>> {
         let (before, now) = (self.tree.nodes[id].before, self.inspector.files.state(path)?);
-        Ok(now.stat().copied().filter(|now| before.stat().is_some_and(|it| now.has_contents_of(it))))
+        Ok(now
+            .stat()
+            .copied()
+            .filter(|now| before.stat().is_some_and(|it| now.has_contents_of(it))))
     }
 
     fn list(&mut self, id: NodeId, path: &str) -> io::Result<()> {
@@ -300,7 +303,13 @@ impl Recorder {
     }
 
     /// Records the interpreter or dynamic loader that the kernel opens for a program.
-    fn use_interpreter(&mut self, thread: u32, id: NodeId, path: &str, depth: usize) -> io::Result<()> {
+    fn use_interpreter(
+        &mut self,
+        thread: u32,
+        id: NodeId,
+        path: &str,
+        depth: usize,
+    ) -> io::Result<()> {
         let node = &self.tree.nodes[id];
         if node.before.stat().is_some() && !node.is_overwritten && !self.executed.insert(id) {
             return Ok(());

@@ -57,8 +57,14 @@ struct Journal<'a> {
 
 enum Step<'a> {
     /// An entry in an existing directory was replaced. The original is at `backup`, if there was one.
-    Replaced { path: &'a str, backup: Option<String> },
-    AttributesSet { path: &'a str, original: Stat },
+    Replaced {
+        path: &'a str,
+        backup: Option<String>,
+    },
+    AttributesSet {
+        path: &'a str,
+        original: Stat,
+    },
 }
 
 impl<'a> Journal<'a> {
@@ -82,14 +88,15 @@ impl<'a> Journal<'a> {
                     files.create_dir(path, 0o700)?;
                     new_dirs.insert(path);
                 }
-                Entry::Symlink(target) => files.at(path, |dir, name| {
-                    rustix::fs::symlinkat(&*to_os_name(target), dir, name)
-                })?,
+                Entry::Symlink(target) => files
+                    .at(path, |dir, name| rustix::fs::symlinkat(&*to_os_name(target), dir, name))?,
                 Entry::Special => files.at(path, |dir, name| {
                     let kind = FileType::from_raw_mode(change.mode);
                     rustix::fs::mknodat(dir, name, kind, Mode::RUSR, 0)
                 })?,
-                Entry::File(extent) => by_blob.entry(extent.blob).or_default().push((*dated, extent)),
+                Entry::File(extent) => {
+                    by_blob.entry(extent.blob).or_default().push((*dated, extent))
+                }
                 Entry::Nothing | Entry::Same | Entry::HardLink(_) => (),
             }
         }
@@ -112,7 +119,8 @@ impl<'a> Journal<'a> {
             self.parents.insert(parent, self.files.state(parent)?.stat().map(|it| it.modified));
         }
         let exists = self.files.state(path)?.stat().is_some();
-        let backup = exists.then(|| join(parent, &format!(".steading-{:x}", steading_base::random())));
+        let backup =
+            exists.then(|| join(parent, &format!(".steading-{:x}", steading_base::random())));
         if let Some(backup) = &backup {
             self.files.rename(path, backup)?;
         }
@@ -131,13 +139,15 @@ impl<'a> Journal<'a> {
         // Other users have different numbers on other agents, so keep an existing foreign owner.
         let is_ours = original.is_none_or(|it| it.owner == files.user);
         if let Some((uid, gid)) = change.owner.filter(|_| is_ours) {
-            let (uid, gid) = (Some(Uid::from_raw_unchecked(uid)), Some(Gid::from_raw_unchecked(gid)));
+            let (uid, gid) =
+                (Some(Uid::from_raw_unchecked(uid)), Some(Gid::from_raw_unchecked(gid)));
             files.at(path, |dir, name| {
                 rustix::fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
             })?;
         }
         // Setting a file's mode again still changes its ctime, as the step did.
-        let has_mode = original.is_some_and(|it| it.mode == change.mode && (change.is_dir() || !is_ours));
+        let has_mode =
+            original.is_some_and(|it| it.mode == change.mode && (change.is_dir() || !is_ours));
         if !has_mode && FileType::from_raw_mode(change.mode) != FileType::Symlink {
             files.set_mode(path, change.mode & PERMISSIONS)?;
         }
@@ -170,7 +180,12 @@ impl<'a> Journal<'a> {
     }
 }
 
-fn write(files: &JobFiles, (change, time_ns): Dated<'_>, blob: &mut File, extent: &Extent) -> io::Result<()> {
+fn write(
+    files: &JobFiles,
+    (change, time_ns): Dated<'_>,
+    blob: &mut File,
+    extent: &Extent,
+) -> io::Result<()> {
     files.create(&change.path, |file| {
         if extent.size > PACKED_BYTES_MAX {
             sparse_files::copy(blob, file)?;

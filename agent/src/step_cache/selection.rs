@@ -102,7 +102,8 @@ impl Selection {
         for (index, path) in self.hidden.iter().enumerate() {
             let aside = join(&self.hidden_dir(), &index.to_string());
             let reveal = || files.remove(path).and_then(|()| files.rename(&aside, path));
-            let result = create_parents(files, path).and_then(|()| keeping_time(files, path, reveal));
+            let result =
+                create_parents(files, path).and_then(|()| keeping_time(files, path, reveal));
             revealed = revealed.and(result);
         }
         revealed.and(files.remove(&self.hidden_dir())).and(remove_tree(&self.backups))
@@ -139,7 +140,13 @@ impl Selection {
                 _ => Entry::Special,
             };
             let time = stat.map_or(Time::Unchanged, |it| Time::Exact(it.modified));
-            Change { path: path.clone(), entry, mode: stat.map_or(0, |it| it.mode), owner: None, time }
+            Change {
+                path: path.clone(),
+                entry,
+                mode: stat.map_or(0, |it| it.mode),
+                owner: None,
+                time,
+            }
         };
         let changes = Vec::from_iter(differences.iter().filter(|it| !it.is_kept).map(reverse));
         restore(files, &changes, |node| File::open(self.backup(node)))?;
@@ -167,7 +174,9 @@ impl Selection {
         entries.into_iter().any(|(name, kind)| {
             let path = child(dir, &name);
             patterns.matches_as(&path, !kind.is_dir())
-                || may_enter(&path, kind) && patterns.may_descend(&path) && self.finds(files, patterns, &path)
+                || may_enter(&path, kind)
+                    && patterns.may_descend(&path)
+                    && self.finds(files, patterns, &path)
         })
     }
 
@@ -186,7 +195,11 @@ impl Plan<'_> {
             let prefix = format!("{path}/");
             let mut stays = self.is_selected(&path, kind.is_dir())
                 || below(&path, self.working_dir).is_some()
-                || self.needed.range(prefix.clone()..).next().is_some_and(|it| it.starts_with(&prefix))
+                || self
+                    .needed
+                    .range(prefix.clone()..)
+                    .next()
+                    .is_some_and(|it| it.starts_with(&prefix))
                 || kind.is_dir() && self.lists[1].may_descend(&path);
             if may_enter(&path, kind) && (stays || self.lists[0].may_descend(&path)) {
                 stays |= self.visit(&path)?;
@@ -226,7 +239,11 @@ fn may_enter(path: &str, kind: FileType) -> bool {
 }
 
 /// Runs `change`, and then restores the modification time of the directory that contains `path`.
-fn keeping_time(files: &JobFiles, path: &str, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+fn keeping_time(
+    files: &JobFiles,
+    path: &str,
+    change: impl FnOnce() -> io::Result<()>,
+) -> io::Result<()> {
     let dir = split(path).0;
     let state = files.state(dir)?;
     change()?;

@@ -58,7 +58,8 @@ impl<'a> CachedStep<'a> {
         let (memo, scratch) = (Arc::clone(context.memo), context.scratch.to_owned());
         let (inspector, key, selection) = off_thread(move || {
             let inspector = Arc::new(Inspector::new(request, memo)?);
-            let selection = (!inspector.request.spec.whole).then(|| Selection::hide(&inspector, scratch));
+            let selection =
+                (!inspector.request.spec.whole).then(|| Selection::hide(&inspector, scratch));
             let (key, selection) = (WeakKey::of(&inspector), selection.transpose()?.map(Arc::new));
             Ok::<_, Uncacheable>((inspector, key, selection))
         })
@@ -75,7 +76,8 @@ impl<'a> CachedStep<'a> {
             last_execution: context.tool_scope.map(last_execution),
         };
         // A process outside the step could make the record differ from what the step saw.
-        let is_hermetic = !entries.has_network && request.spec.secrets.is_empty() && request.is_alone;
+        let is_hermetic =
+            !entries.has_network && request.spec.secrets.is_empty() && request.is_alone;
         Ok(Self {
             scope: request.scopes.written(is_hermetic).to_owned(),
             lookup: Lookup::new(Arc::clone(&inspector), entries.clone()),
@@ -201,16 +203,21 @@ impl<'a> CachedStep<'a> {
         off_thread(move || {
             let (files, places) = (&inspector.files, &inspector.places);
             if let Err(error) = selection.reveal(files) {
-                report.failure = Some(format!("cannot restore the files outside `inputs`: {error}"));
+                report.failure =
+                    Some(format!("cannot restore the files outside `inputs`: {error}"));
             }
             let unmatched = selection.unmatched(files, &inspector.request.spec.inputs);
             if !unmatched.is_empty() {
-                report.notes.push(format!("no files match `{}` in `inputs`", unmatched.join("`, `")));
+                report
+                    .notes
+                    .push(format!("no files match `{}` in `inputs`", unmatched.join("`, `")));
             }
             sought.retain(|path| files.state(path).is_ok_and(|state| state.stat().is_some()));
             if !sought.is_empty() {
                 let paths = places.display_all(&sought);
-                report.notes.push(format!("the step looked for files that are not in `inputs`: {paths}"));
+                report
+                    .notes
+                    .push(format!("the step looked for files that are not in `inputs`: {paths}"));
             }
             let relative = sought.iter().filter_map(|path| places.in_workspace(path));
             report.undeclared = relative.take(20).map(str::to_owned).collect();
@@ -229,7 +236,10 @@ impl<'a> CachedStep<'a> {
         let claims = self.context.claims.filter(|_| self.inspector.request.scopes.writes())?;
         let mut detail = format!("claim {}", self.context.source);
         for _ in 0..WAITS_MAX {
-            let found = match claims.claim_visibly(&self.scope, self.entries.key(detail.as_bytes())).await {
+            let found = match claims
+                .claim_visibly(&self.scope, self.entries.key(detail.as_bytes()))
+                .await
+            {
                 Answer::Granted(claim) => {
                     self.claim = Some(claim);
                     // The previous holder may have finished after the first lookup.
@@ -256,14 +266,20 @@ impl<'a> CachedStep<'a> {
             Ok(paths) => {
                 let paths = self.inspector.places.display_all(paths);
                 match self.inspector.request.spec.strict && exit.succeeded() {
-                    true => self.report.failure = Some(format!(
-                        "the step has `strict: true` and wrote files that are not in `outputs`: {paths}"
-                    )),
-                    false => self.report.notes.push(format!("discarded writes outside `outputs`: {paths}")),
+                    true => {
+                        self.report.failure = Some(format!(
+                            "the step has `strict: true` and wrote files that are not in `outputs`: {paths}"
+                        ))
+                    }
+                    false => self
+                        .report
+                        .notes
+                        .push(format!("discarded writes outside `outputs`: {paths}")),
                 }
             }
             Err(error) => {
-                self.report.not_cached = Some(format!("cannot undo writes outside `outputs`: {error}"));
+                self.report.not_cached =
+                    Some(format!("cannot undo writes outside `outputs`: {error}"));
             }
         }
         match exit.succeeded() {
@@ -275,7 +291,9 @@ impl<'a> CachedStep<'a> {
     async fn require_outputs(&mut self) {
         let Some(selection) = self.selection.clone() else { return };
         let inspector = Arc::clone(&self.inspector);
-        let missing = move || selection.unmatched(&inspector.files, &inspector.request.spec.outputs).join("`, `");
+        let missing = move || {
+            selection.unmatched(&inspector.files, &inspector.request.spec.outputs).join("`, `")
+        };
         let missing = off_thread(missing).await;
         if !missing.is_empty() {
             self.report.failure = Some(format!(
@@ -289,7 +307,8 @@ impl<'a> CachedStep<'a> {
         let paths = executed.manifest.differences(&stored.manifest);
         let differences = [
             (executed.exit_code != stored.exit_code).then(|| "the exit code".to_owned()),
-            (executed.effects != stored.effects).then(|| "the step's outputs or variables".to_owned()),
+            (executed.effects != stored.effects)
+                .then(|| "the step's outputs or variables".to_owned()),
             (!paths.is_empty()).then(|| self.inspector.places.display_all(paths)),
         ];
         match Vec::from_iter(differences.into_iter().flatten()).join(", ") {
@@ -297,9 +316,11 @@ impl<'a> CachedStep<'a> {
                 .report
                 .notes
                 .push("cache verification: the result matches the cached result".to_owned()),
-            differences => self.report.warning = Some(format!(
-                "cache verification: the result differs from the cached result: {differences}"
-            )),
+            differences => {
+                self.report.warning = Some(format!(
+                    "cache verification: the result differs from the cached result: {differences}"
+                ))
+            }
         }
     }
 
@@ -312,7 +333,8 @@ impl<'a> CachedStep<'a> {
                 claim?.not_stored(share_failure(&entries, publication).await).await;
                 return None;
             }
-            let (published, ()) = tokio::join!(entries.publish(&scope, publication), entries.set_last_parts());
+            let (published, ()) =
+                tokio::join!(entries.publish(&scope, publication), entries.set_last_parts());
             match claim {
                 Some(claim) if published.is_ok() => claim.published().await,
                 Some(claim) => claim.not_stored(None).await,
@@ -323,7 +345,8 @@ impl<'a> CachedStep<'a> {
         match self.context.uploads {
             Some(uploads) => {
                 let title = self.inspector.request.title.clone();
-                let upload = async move { publish.await.map(|it| format!("{title}: not cached: {it}")) };
+                let upload =
+                    async move { publish.await.map(|it| format!("{title}: not cached: {it}")) };
                 uploads.start(self.entries.key(b""), upload).await;
             }
             None => self.report.not_cached = publish.await,
@@ -332,7 +355,10 @@ impl<'a> CachedStep<'a> {
 }
 
 /// Uploads a failed result as a blob instead of an entry, so that only the waiting jobs find it.
-async fn share_failure(entries: &Entries, publication: Publication) -> Option<steading_model::Digest> {
+async fn share_failure(
+    entries: &Entries,
+    publication: Publication,
+) -> Option<steading_model::Digest> {
     let Publication { mut result, snapshot, trace, .. } = publication;
     result.message.output_files.push(output_file(FAILURE_TRACE, &trace));
     result.message.stderr_raw = snapshot.as_bytes().to_vec();

@@ -57,7 +57,8 @@ impl StepResult {
         let files = COMMAND_FILES.into_iter().zip(command_files(&self.effects));
         let files = files.filter(|(_, bytes)| !bytes.is_empty()).chain([(MANIFEST, &manifest[..])]);
         let (names, files): (Vec<_>, Vec<_>) = files.unzip();
-        let blobs = store.put_many(DigestFunction::Blake3, [&tree, &self.log[..]].into_iter().chain(files));
+        let blobs =
+            store.put_many(DigestFunction::Blake3, [&tree, &self.log[..]].into_iter().chain(files));
         let blobs = blobs.map_err(|it| cannot_store(&it))?;
         let message = reapi::ActionResult {
             exit_code: self.exit_code,
@@ -67,17 +68,23 @@ impl StepResult {
                 ..<_>::default()
             }],
             stdout_digest: Some(reapi_digest(&blobs[1])),
-            output_files: names.into_iter().zip(&blobs[2..]).map(|(name, it)| output_file(name, it)).collect(),
+            output_files: names
+                .into_iter()
+                .zip(&blobs[2..])
+                .map(|(name, it)| output_file(name, it))
+                .collect(),
             execution_metadata: Some(reapi::ExecutedActionMetadata {
                 worker: agent.to_owned(),
                 virtual_execution_duration: Some(bazel_remote_apis::google::protobuf::Duration {
                     seconds: took.as_secs().cast_signed(),
                     nanos: took.subsec_nanos().cast_signed(),
                 }),
-                execution_completed_timestamp: Some(bazel_remote_apis::google::protobuf::Timestamp {
-                    seconds: steading_base::since_epoch().as_secs().cast_signed(),
-                    nanos: 0,
-                }),
+                execution_completed_timestamp: Some(
+                    bazel_remote_apis::google::protobuf::Timestamp {
+                        seconds: steading_base::since_epoch().as_secs().cast_signed(),
+                        nanos: 0,
+                    },
+                ),
                 ..<_>::default()
             }),
             ..<_>::default()
@@ -86,7 +93,10 @@ impl StepResult {
     }
 
     /// Reads a result, without the contents of its files. Returns `None` if it is incomplete.
-    pub(super) async fn load(blobs: &Blobs, message: &reapi::ActionResult) -> Result<Option<Self>, BlobsError> {
+    pub(super) async fn load(
+        blobs: &Blobs,
+        message: &reapi::ActionResult,
+    ) -> Result<Option<Self>, BlobsError> {
         let get = async |digest: Option<Digest>| match digest {
             Some(digest) => blobs.get(&digest).await,
             None => Ok(Some(Bytes::new())),
@@ -96,10 +106,12 @@ impl StepResult {
             digest(&file.digest)
         };
         let wanted = [digest(&message.stdout_digest), file(MANIFEST)].into_iter();
-        let loaded = futures_util::future::try_join_all(wanted.chain(COMMAND_FILES.map(file)).map(get));
+        let loaded =
+            futures_util::future::try_join_all(wanted.chain(COMMAND_FILES.map(file)).map(get));
         let loaded = loaded.await?.into_iter().collect::<Option<Vec<_>>>();
         let Some([log, manifest, files @ ..]) = loaded.as_deref() else { return Ok(None) };
-        let [output, env, path, state, summary] = std::array::from_fn(|index| files[index].to_vec());
+        let [output, env, path, state, summary] =
+            std::array::from_fn(|index| files[index].to_vec());
         Ok(serde_json::from_slice(manifest).ok().map(|manifest| Self {
             exit_code: message.exit_code,
             log: log.clone(),
@@ -116,7 +128,11 @@ pub(super) fn command_files(effects: &SideEffects) -> [&[u8]; 5] {
 }
 
 pub(super) fn output_file(name: &str, digest: &Digest) -> reapi::OutputFile {
-    reapi::OutputFile { path: name.to_owned(), digest: Some(reapi_digest(digest)), ..<_>::default() }
+    reapi::OutputFile {
+        path: name.to_owned(),
+        digest: Some(reapi_digest(digest)),
+        ..<_>::default()
+    }
 }
 
 pub(super) fn digest(digest: &Option<reapi::Digest>) -> Option<Digest> {

@@ -36,7 +36,8 @@ impl OutputSink for Tee<'_> {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
         self.onward.write(stream, bytes);
         let (Some(log), open) = (&mut self.log, &mut self.open[stream as usize]) else { return };
-        let end = bytes.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')).map_or(0, |it| it + 1);
+        let end =
+            bytes.iter().rposition(|byte| matches!(byte, b'\n' | b'\r')).map_or(0, |it| it + 1);
         if end > 0 {
             log.append(open);
             log.extend(&bytes[..end]);

@@ -80,7 +80,11 @@ enum Stamp {
     Exact(i64),
     /// The time lies in this step of the job. `adjusted_by` is a step that changed the file
     /// afterwards, and may have set the time.
-    Step { index: usize, fingerprint: Option<[u8; 32]>, adjusted_by: Option<[u8; 32]> },
+    Step {
+        index: usize,
+        fingerprint: Option<[u8; 32]>,
+        adjusted_by: Option<[u8; 32]>,
+    },
 }
 
 impl PathSet {
@@ -91,7 +95,11 @@ impl PathSet {
     }
 
     /// Hashes the set together with `observed`, which has one element for each path.
-    pub(super) fn snapshot(&self, inspector: &Inspector, observed: &[Observed]) -> io::Result<Snapshot> {
+    pub(super) fn snapshot(
+        &self,
+        inspector: &Inspector,
+        observed: &[Observed],
+    ) -> io::Result<Snapshot> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(self.id().as_bytes());
         let mut summaries = Vec::with_capacity(observed.len());

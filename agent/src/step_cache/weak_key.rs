@@ -29,7 +29,8 @@ impl WeakKey {
         let (request, spec) = (&inspector.request, &inspector.request.spec);
         let shell = request.command.argv.iter().filter(|it| !request.runner_files.contains(it));
         let network = (spec.network_max_age_s.is_some(), spec.blocks_network);
-        let settings = (spec.whole, &spec.inputs, &spec.outputs, &spec.ignore, spec.strict, network);
+        let settings =
+            (spec.whole, &spec.inputs, &spec.outputs, &spec.ignore, spec.strict, network);
         let step = [
             ("the script", request.script.clone()),
             ("the shell", format!("{:?}", Vec::from_iter(shell))),
@@ -37,7 +38,8 @@ impl WeakKey {
             ("the step's `cache` setting", format!("{FORMAT} {settings:?}")),
             ("the step's user", (inspector.files.user.0 == 0).to_string()),
         ];
-        let variables = inspector.variables.keyed.iter().map(|(name, value)| (name, value.as_str()));
+        let variables =
+            inspector.variables.keyed.iter().map(|(name, value)| (name, value.as_str()));
         // The value of a per-run variable may not count, but its presence does.
         let per_run = inspector.variables.per_run.iter().map(|(name, _)| (name, "\0"));
         let variables =

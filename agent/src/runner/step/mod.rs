@@ -17,9 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::command_files::{Effects, SideEffects};
 use super::outcome::{Executed, StepEnd};
 use super::output::StepOutput;
-use super::state::run_specific_values::{
-    contains_commit, in_any_run, run_specific_variables,
-};
+use super::state::run_specific_values::{contains_commit, in_any_run, run_specific_variables};
 use super::state::{JobState, is_expression, path_text};
 use super::step_context::shell::Shell;
 use super::step_context::{ActionCall, Program, ResolvedStep, Script, StepContext, environment};
@@ -156,8 +154,7 @@ fn step_fingerprint<'a>(
         StepKind::Uses { with, .. } => with.iter().map(|(_, text)| text).collect(),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
     };
-    let in_any_run =
-        LazyCell::new(|| in_any_run(&resolved.contexts, &run_specific));
+    let in_any_run = LazyCell::new(|| in_any_run(&resolved.contexts, &run_specific));
     let value = |text, contexts| Some(state.text(text, contexts).ok()?.replace("\r\n", "\n"));
     let both = |text| Some((value(text, &resolved.contexts)?, value(text, &in_any_run)?));
     let texts = texts.into_iter().filter(|text| is_expression(&text.value));

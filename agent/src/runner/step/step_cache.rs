@@ -87,7 +87,8 @@ pub(super) async fn run_cached(
     let mut step = match opened {
         Ok(step) => Box::new(step),
         Err(reason) => {
-            let executed = run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
+            let executed =
+                run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
             let report = Report { not_cached: Some(reason), ..Report::default() };
             return with_report(executed, report, output);
         }
@@ -106,14 +107,16 @@ pub(super) async fn run_cached(
         let line = miss.as_deref().unwrap_or("cache miss: the step has no stored result");
         output.line(&format!("[steading] {line}"));
         let (command, mut tee) = (step.observe().await, Tee::new(output));
-        let mut executed = run_with_command_files(state, host.executor_mut(), command, &mut tee, cancel).await;
+        let mut executed =
+            run_with_command_files(state, host.executor_mut(), command, &mut tee, cancel).await;
         let log = tee.finish();
         let ended = executed.as_ref().ok().and_then(|(end, effects)| {
             Some(Ended { exit: end.exit?, log, effects: effects.clone() })
         });
         if !Box::pin(step.store(ended)).await {
             // Nothing has run. Start the step directly, so that it fails with the usual message.
-            executed = run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
+            executed =
+                run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
         }
         executed.map(|(end, effects)| (end.with_success_message(miss), effects))
     };

@@ -7,6 +7,6 @@ pub(crate) mod hash_cache;
 pub(crate) mod mounts;
 pub mod name_encoding;
 pub(crate) mod recursive_remove;
-pub(crate) mod sparse_files;
+pub mod sparse_files;
 pub(crate) mod syscalls;
 pub(crate) mod timestamp_trust;
