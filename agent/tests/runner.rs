@@ -414,6 +414,7 @@ impl Job {
                 tool_scope: None,
                 source: self.spec.source.clone(),
                 verify_rate: 0.0,
+                needs_host_sudo: false,
                 write_behind: None,
                 cache_proxy: None,
             },

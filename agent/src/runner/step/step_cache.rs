@@ -43,6 +43,8 @@ pub struct CacheHost<'a> {
     pub source: String,
     /// The fraction of hits that are verified by executing the step instead.
     pub verify_rate: f64,
+    /// Whether steps may use the machine's `sudo`.
+    pub needs_host_sudo: bool,
     /// Uploads results in the background. If `None`, a step ends only after its result is stored.
     pub write_behind: Option<Arc<Uploads>>,
     /// The job's cache proxy for build tools.
@@ -80,6 +82,9 @@ pub(super) async fn run_cached(
         Err("the step runs concurrently with another step".to_owned())
     } else if work.host.executor().is_isolated() {
         Err("the step runs in a container".to_owned())
+    } else if cache.needs_host_sudo && !nix::unistd::geteuid().is_root() {
+        // Without privileges, a seccomp filter requires `no_new_privs`.
+        Err("observing the step would disable `sudo`, which `--sudo` allows".to_owned())
     } else {
         CachedStep::open(context, request(&work, spec, script)).await.map_err(|it| it.to_string())
     };

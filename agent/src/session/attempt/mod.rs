@@ -401,6 +401,7 @@ async fn run_steps(
             tool_scope: stored.tool_scope.clone(),
             source: job.spec.source.clone(),
             verify_rate: agent.config.verify_cache_rate,
+            needs_host_sudo: agent.config.isolation.needs_host_sudo,
             write_behind: stored.write_behind.clone(),
             cache_proxy: stored.cache_proxy.clone(),
         },

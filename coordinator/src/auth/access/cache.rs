@@ -27,8 +27,8 @@
 //!   and `network` properties when the result arrives.
 //! - The coordinator cannot verify that such a result is correct, or that the step received no
 //!   secret. It trusts the agent, which is why untrusted jobs run on separate agents.
-//! - Sharing is off by default, because cache keys do not include file modification times. A branch
-//!   with different times could therefore put a stale `make` output into a trusted build.
+//! - Sharing is off by default, because cache keys cover only the order of file modification times.
+//!   A branch could therefore craft a stale `make` output for a trusted build.
 //! - A coordinator catches up with the leader (a read barrier) before it accepts a result or denies
 //!   access. It allows blob reads based on its local state alone, so a lagging coordinator still
 //!   honors a revoked permission until it catches up.

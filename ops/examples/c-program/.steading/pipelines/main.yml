@@ -1,5 +1,6 @@
 name: c-program
 on: push
+x-steading: {cache: true}
 
 jobs:
   compile:
@@ -10,34 +11,14 @@ jobs:
       - uses: actions/checkout@v4
       - name: Compile text.c
         run: mkdir -p build && cc $CFLAGS -c src/text.c -o build/text.o
-        x-steading:
-          cache:
-            inputs: [src/text.c, src/text.h]
-            outputs: [build/text.o]
       - name: Compile ini.c
         run: mkdir -p build && cc $CFLAGS -c src/ini.c -o build/ini.o
-        x-steading:
-          cache:
-            inputs: [src/ini.c, src/ini.h, src/text.h]
-            outputs: [build/ini.o]
       - name: Compile commands.c
         run: mkdir -p build && cc $CFLAGS -c src/commands.c -o build/commands.o
-        x-steading:
-          cache:
-            inputs: [src/commands.c, src/commands.h, src/ini.h, src/text.h, src/version.h]
-            outputs: [build/commands.o]
       - name: Compile main.c
         run: mkdir -p build && cc $CFLAGS -c src/main.c -o build/main.o
-        x-steading:
-          cache:
-            inputs: [src/main.c, src/commands.h]
-            outputs: [build/main.o]
       - name: Compile the tests
         run: mkdir -p build && cc $CFLAGS -c tests/unit.c -o build/unit.o
-        x-steading:
-          cache:
-            inputs: [tests/unit.c, src/ini.h, src/text.h]
-            outputs: [build/unit.o]
       - uses: actions/upload-artifact@v4
         with:
           name: objects
@@ -56,16 +37,8 @@ jobs:
           path: build
       - name: Link
         run: cc build/text.o build/ini.o build/commands.o build/main.o -o build/ini
-        x-steading:
-          cache:
-            inputs: [build/text.o, build/ini.o, build/commands.o, build/main.o]
-            outputs: [build/ini]
       - name: Link the tests
         run: cc build/text.o build/ini.o build/unit.o -o build/unit
-        x-steading:
-          cache:
-            inputs: [build/text.o, build/ini.o, build/unit.o]
-            outputs: [build/unit]
       - name: Test
         id: test
         run: |
@@ -73,10 +46,6 @@ jobs:
           tests/cli.sh build/ini | tee -a build/test.log
           echo "cases=$(grep -c ': ok$' build/test.log)" >> "$GITHUB_OUTPUT"
         shell: bash
-        x-steading:
-          cache:
-            inputs: [build/unit, build/ini, tests/cli.sh]
-            outputs: [build/test.log]
       - name: Report
         if: steps.test.outputs.cases > 10
         run: echo "${{ steps.test.outputs.cases }} cases passed"
@@ -107,10 +76,6 @@ jobs:
           tar --create --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner \
               --directory dist ini | gzip --no-name > dist/ini.tar.gz
           rm -r dist/ini
-        x-steading:
-          cache:
-            inputs: [build/ini, README.md]
-            outputs: [dist/ini.tar.gz]
       - uses: actions/upload-artifact@v4
         with:
           name: dist
