@@ -24,8 +24,7 @@ use parking_lot::Mutex;
 
 use fingerprints::Fingerprints;
 use incremental_automata::{Automata, IncrementalAutomata};
-pub(crate) use scanner::{SecretScanner, Window, any_window};
-pub(crate) use secret_encodings::SEARCHED_BYTES_MAX;
+pub(crate) use scanner::SecretScanner;
 use secret_encodings::{collect_spellings, public_spellings};
 pub(crate) use stream::MaskStream;
 

@@ -500,6 +500,7 @@ impl Farm {
 
 fn config(dir: &Path, store: &Store) -> Config {
     Config {
+        verify_cache_rate: 0.0,
         name: "agent".to_owned(),
         pool: "pool".to_owned(),
         spot: false,
