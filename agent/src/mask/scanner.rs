@@ -1,12 +1,10 @@
 //! Scans file contents for a job's secrets.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
-use parking_lot::Mutex;
-use steading_model::Digest;
 
 use super::fingerprints::Fingerprints;
 use super::secret_encodings::{SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN};
@@ -18,15 +16,12 @@ const DFA_PATTERN_BYTES_MAX: usize = 64 << 10;
 /// Read buffer size, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum number of file digests remembered as free of secrets. Enough for a large source tree.
-const CLEAN_MAX: usize = 1 << 20;
-
 /// Scans data for the secrets that were known when the scanner was created. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct SecretScanner {
     shared: Arc<Shared>,
-    /// Digests of files that were scanned and contain no secret.
-    clean: Arc<Mutex<HashSet<Digest>>>,
+    /// Shared by the scanners whose results are interchangeable. Only its address matters.
+    identity: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -57,13 +52,13 @@ impl SecretScanner {
         // contains a secret.
         let unknown = unknown || built.is_err();
         let spellings = built.ok().flatten();
-        Self { shared: Arc::new(Shared { spellings, large, unknown }), clean: Arc::default() }
+        Self { shared: Arc::new(Shared { spellings, large, unknown }), identity: Arc::default() }
     }
 
-    /// Reuses the list of secret-free files from `before`. Valid only if those files cannot contain
-    /// any secret that was added since.
+    /// Keeps the results of `before` valid. Use this only if existing files cannot contain any
+    /// secret that was added since.
     pub(super) fn with_results_from(self, before: &Self) -> Self {
-        Self { clean: Arc::clone(&before.clean), ..self }
+        Self { identity: Arc::clone(&before.identity), ..self }
     }
 
     /// Whether there are no secrets to scan for.
@@ -75,7 +70,7 @@ impl SecretScanner {
     /// and vice versa. That stops being true when a secret is added that existing files could
     /// contain.
     pub(crate) fn shares_results_with(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.clean, &other.clean)
+        Arc::ptr_eq(&self.identity, &other.identity)
     }
 
     pub(crate) fn finds_in(&self, bytes: &[u8]) -> bool {
@@ -85,59 +80,26 @@ impl SecretScanner {
             || self.shared.large.as_ref().is_some_and(|large| large.finds_secret(bytes))
     }
 
-    /// Whether a file with this digest was already scanned and contains no secret.
-    pub(crate) fn is_known_clean(&self, digest: &Digest) -> bool {
-        self.clean.lock().contains(digest)
-    }
-
-    pub(crate) fn remember_clean(&self, digest: &Digest) {
-        let mut clean = self.clean.lock();
-        if clean.len() < CLEAN_MAX {
-            clean.insert(*digest);
-        }
-    }
-
     /// Whether `file` contains a secret. Stops reading at the first match.
-    pub(crate) fn finds_in_file(&self, file: impl Read) -> io::Result<bool> {
+    pub(crate) fn finds_in_file(&self, mut file: impl Read) -> io::Result<bool> {
         if self.has_no_secrets() || self.shared.unknown {
             return Ok(self.shared.unknown);
         }
         // Overlap the windows to find secrets that span two reads.
-        any_window(file, SEARCHED_BYTES_MAX - 1, |window| self.finds_in(window.bytes))
-    }
-}
-
-/// A chunk of a file. Consecutive windows overlap.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Window<'a> {
-    pub(crate) bytes: &'a [u8],
-    /// True if the window starts at the beginning of the file.
-    pub(crate) first: bool,
-    /// True for the final window of the file.
-    pub(crate) last: bool,
-}
-
-/// Calls `predicate` on successive windows of `file` that overlap by `overlap` bytes. Stops and
-/// returns true as soon as `predicate` does.
-pub(crate) fn any_window(
-    mut file: impl Read,
-    overlap: usize,
-    mut predicate: impl FnMut(Window<'_>) -> bool,
-) -> io::Result<bool> {
-    let mut window = vec![0; overlap + CHUNK_BYTES];
-    let (mut kept, mut first) = (0, true);
-    loop {
-        let length = match file.read(&mut window[kept..]) {
-            Ok(0) => return Ok(predicate(Window { bytes: &window[..kept], first, last: true })),
-            Ok(length) => kept + length,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Err(error),
-        };
-        if predicate(Window { bytes: &window[..length], first, last: false }) {
-            return Ok(true);
+        let overlap = SEARCHED_BYTES_MAX - 1;
+        let (mut window, mut kept) = (vec![0; overlap + CHUNK_BYTES], 0);
+        loop {
+            let length = match file.read(&mut window[kept..]) {
+                Ok(0) => return Ok(false),
+                Ok(length) => kept + length,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            };
+            if self.finds_in(&window[..length]) {
+                return Ok(true);
+            }
+            kept = length.min(overlap);
+            window.copy_within(length - kept..length, 0);
         }
-        kept = length.min(overlap);
-        first &= kept == length;
-        window.copy_within(length - kept..length, 0);
     }
 }

@@ -36,7 +36,7 @@ pub(super) enum Peer {
 
 /// Access to the sockets and processes of a running job. It keeps the job's network alive.
 #[derive(Clone, Debug)]
-pub struct JobSockets {
+pub(crate) struct JobSockets {
     inspector: Arc<Inspector>,
     supervisor: Option<u32>,
     init: Option<u32>,

@@ -169,22 +169,6 @@ impl Workspace {
         Ok(self)
     }
 
-    /// If the job's directory lies under `/tmp`, returns the name of the entry in the job's private
-    /// `/tmp` that leads to its mount point. Returns `None` if the entry contains anything else.
-    pub(crate) fn mount_path_in_tmp(&self) -> Option<&str> {
-        let (folder, at) = PRIVATE[0];
-        let way = self.root.strip_prefix(at).ok()?;
-        let folders = way.ancestors().filter(|folder| *folder != Path::new(""));
-        for (above, folder) in folders.map(|it| self.root.join(folder).join(it)).enumerate() {
-            // The innermost directory must be empty, and every other one must have exactly one
-            // entry.
-            if Dir::open_nofollow(&folder).ok()?.entries().ok()?.len() != above.min(1) {
-                return None;
-            }
-        }
-        way.iter().next()?.to_str()
-    }
-
     /// Adds the mounts for the steps' mount namespace. With `constant`, the directories appear at
     /// the same fixed paths on every machine. A job with its own `HOME` also gets a private `/tmp`
     /// and `/var/tmp`.
@@ -270,15 +254,6 @@ impl Workspace {
         let home = self.has_home.then_some(&self.step_paths.home).into_iter();
         let programs = home.flat_map(|home| PROGRAMS.map(|folder| home.join(folder)));
         programs.map(|folder| folder.to_string_lossy().into_owned()).collect()
-    }
-
-    /// Returns the job's private directories other than the workspace, as steps see them.
-    pub fn private_dirs(&self) -> Vec<PathBuf> {
-        let StepPaths { temp, home, files, tools, .. } = &self.step_paths;
-        let home = self.has_home.then_some(home);
-        let private = PRIVATE.map(|(_, at)| PathBuf::from(at));
-        let private = private.into_iter().filter(|at| self.host_path(at) != *at);
-        [temp, tools, files].into_iter().chain(home).cloned().chain(private).collect()
     }
 
     /// Returns the paths of the job's directories as steps see them.

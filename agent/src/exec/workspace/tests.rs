@@ -76,18 +76,6 @@ fn a_script_keeps_nothing_of_a_longer_one() {
 }
 
 #[test]
-fn mount_path_in_tmp_is_distinguished_from_job_files() {
-    let dir = tempfile::tempdir_in("/tmp").unwrap();
-    let (name, root) = (dir.path().file_name().unwrap(), dir.path().join("work/0"));
-    for left in ["left", "work/left", "work/0/left"] {
-        let job = Workspace::create(root.clone(), None).unwrap();
-        assert_eq!(job.mount_path_in_tmp(), name.to_str());
-        fs::write(root.join("tmp").join(name).join(left), "").unwrap();
-        assert_eq!(job.mount_path_in_tmp(), None, "{left}");
-    }
-}
-
-#[test]
 fn paths_of_a_dedicated_user_cannot_escape() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = dir.path().join("elsewhere");

@@ -23,12 +23,12 @@ pub(super) const COMMAND_FILES: [(&str, &str, &str); 5] = [
 
 /// The unparsed contents of a step's command files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SideEffects {
-    pub output: Vec<u8>,
-    pub env: Vec<u8>,
-    pub path: Vec<u8>,
-    pub state: Vec<u8>,
-    pub summary: Vec<u8>,
+pub(crate) struct SideEffects {
+    pub(crate) output: Vec<u8>,
+    pub(crate) env: Vec<u8>,
+    pub(crate) path: Vec<u8>,
+    pub(crate) state: Vec<u8>,
+    pub(crate) summary: Vec<u8>,
 }
 
 /// Creates the empty command files for a step.

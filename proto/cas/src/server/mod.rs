@@ -191,7 +191,6 @@ impl From<TreeError> for Status {
             | TreeError::TooDeep { .. }
             | TreeError::Refused { .. }
             | TreeError::TooLarge
-            | TreeError::SizeLimit { .. }
             | TreeError::TooManySymlinks { .. }
             | TreeError::Path(_) => Self::invalid_argument(error.to_string()),
         }

@@ -390,16 +390,6 @@ impl Store {
         }
     }
 
-    /// Returns the digests that were written [provisionally](Store::provisional) and have not been
-    /// used through a regular handle since.
-    pub fn provisional_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
-        let index = self.0.shared.index();
-        let is_on_trial = |digest: &&Digest| {
-            index.get(&self.key(function, digest)).is_some_and(|meta| meta.is_provisional)
-        };
-        digests.iter().filter(is_on_trial).copied().collect()
-    }
-
     /// Removes provisional blobs that should not have been stored. A pinned blob is removed when
     /// its last pin or [pinning handle](Store::pinning) is dropped.
     pub fn roll_back(&self, function: DigestFunction, digests: &[Digest]) {

@@ -385,8 +385,7 @@ impl TieredStore {
                 TreeError::Missing(_)
                 | TreeError::Malformed { .. }
                 | TreeError::TooDeep { .. }
-                | TreeError::TooLarge
-                | TreeError::SizeLimit { .. },
+                | TreeError::TooLarge,
             ) => Ok(vec![*root]),
             listed => listed,
         }

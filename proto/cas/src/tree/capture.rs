@@ -7,11 +7,10 @@ use std::time::SystemTime;
 
 use nix::errno::Errno;
 use nix::sys::stat::{FileStat, SFlag};
-use steading_model::Digest;
 
 use super::file_hasher::{Appends, FileHasher, RejectFilter};
-use super::in_memory::{encoded, save_new};
-use super::{DEPTH_MAX, Directory, ENTRIES_MAX, Entry, FileEntry, MODE_BITS, Patterns, Times};
+use super::in_memory::save;
+use super::{DEPTH_MAX, Directory, ENTRIES_MAX, Entry, FileEntry, MODE_BITS, Patterns};
 use super::{TreeError, TreeSummary, io_error};
 use crate::fs::dir_handle::Dir;
 use crate::fs::hash_cache::{FileToHash, HashCache};
@@ -19,34 +18,15 @@ use crate::fs::name_encoding::{to_os_name, to_tree_name};
 use crate::fs::syscalls::{self, FileStamp};
 use crate::store::Store;
 
-/// Selects which permission bits a tree records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Modes {
-    /// Only the executable bit. The other bits depend on the creator's umask.
-    Executable,
-    /// All twelve bits. This is for files created by steps with a known umask.
-    All,
-}
-
 /// Options for capturing a directory.
 #[derive(Clone, Copy)]
-pub struct CaptureOptions<'a> {
-    pub patterns: &'a Patterns,
-    pub modes: Modes,
+pub(super) struct CaptureOptions<'a> {
+    pub(super) patterns: &'a Patterns,
     /// The file that caches digests between captures; see `HashCache`.
-    pub hash_cache: Option<&'a Path>,
+    pub(super) hash_cache: Option<&'a Path>,
     /// A filter that sees every entry, and sees each file before it is stored. If it returns true,
     /// the capture fails with [`TreeError::Refused`].
-    pub refuse: Option<RejectFilter<'a>>,
-    /// Limit on the files' total apparent size, including holes. Above it, the capture fails with
-    /// [`TreeError::SizeLimit`] before reading any file.
-    pub bytes_max: Option<u64>,
-}
-
-impl std::fmt::Debug for CaptureOptions<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CaptureOptions").field("modes", &self.modes).finish_non_exhaustive()
-    }
+    pub(super) refuse: Option<RejectFilter<'a>>,
 }
 
 /// How to handle a file or directory in a capture that follows symbolic links.
@@ -65,43 +45,8 @@ pub(super) enum Traversal {
 /// descriptor.
 pub(super) type TraversalFn<'a> = &'a dyn Fn(&FileStat, Option<&OwnedFd>) -> Traversal;
 
-/// The result of capturing a directory, whose files and messages are now in the store.
-#[derive(Clone, Debug)]
-pub struct Capture {
-    pub summary: TreeSummary,
-    pub directory: Directory,
-    pub times: Times,
-    /// The ctime of each file. It reflects any change, including a rename or a new modification
-    /// time, and cannot be set by programs.
-    pub changed: Times,
-    /// The include patterns that matched no path, in their original form.
-    pub unmatched: Vec<String>,
-    /// The file and directory blobs that were new to the store.
-    pub added: Vec<Digest>,
-}
-
-/// Captures the paths that `patterns` selects, recording only executable bits.
-///
-/// # Errors
-///
-/// Same as [`capture`].
-pub fn snapshot_dir(
-    store: &Store,
-    dir: &Path,
-    patterns: &Patterns,
-    memo: Option<&Path>,
-) -> Result<TreeSummary, TreeError> {
-    let options = CaptureOptions {
-        patterns,
-        modes: Modes::Executable,
-        hash_cache: memo,
-        refuse: None,
-        bytes_max: None,
-    };
-    Ok(capture(store, dir, &options)?.summary)
-}
-
-/// Stores the selected files of a directory, along with the tree's `Directory` messages.
+/// Stores the files of a directory that `patterns` selects, along with the tree's `Directory`
+/// messages. Of the permission bits, only the executable bit is recorded.
 ///
 /// No symbolic link below `dir` is followed, so a hostile directory cannot expose files outside
 /// itself.
@@ -110,64 +55,36 @@ pub fn snapshot_dir(
 ///
 /// - [`TreeError::Unsupported`] for a special file
 /// - [`TreeError::Io`] for an unreadable entry
-/// - [`TreeError::Refused`] if the options' filter rejects an entry
-pub fn capture(
+pub fn snapshot_dir(
     store: &Store,
     dir: &Path,
-    options: &CaptureOptions<'_>,
-) -> Result<Capture, TreeError> {
+    patterns: &Patterns,
+    memo: Option<&Path>,
+) -> Result<TreeSummary, TreeError> {
     let root = Dir::open(dir).map_err(|source| io_error("open", dir, source))?;
-    capture_in(store, &root, options)
+    let options = CaptureOptions { patterns, hash_cache: memo, refuse: None };
+    save(store, &capture_with(store, &root, &options, None)?)
 }
 
-/// Like [`capture`], for a directory that is already open.
-///
-/// # Errors
-///
-/// Same as [`capture`].
-pub fn capture_in(
-    store: &Store,
-    dir: &Dir,
-    options: &CaptureOptions<'_>,
-) -> Result<Capture, TreeError> {
-    capture_with(store, dir, options, None)
-}
-
-/// The implementation of [`capture_in`].
+/// Stores the selected files of a directory, and returns their tree without storing it.
 ///
 /// If `following` is set, the result also keeps symbolic links that may lead to selected paths, and
-/// skips special files. The `Directory` messages are then not stored, because the caller still has
-/// to resolve the links.
+/// skips special files.
 pub(super) fn capture_with(
     store: &Store,
     dir: &Dir,
     options: &CaptureOptions<'_>,
     following: Option<TraversalFn<'_>>,
-) -> Result<Capture, TreeError> {
+) -> Result<Directory, TreeError> {
     let started = SystemTime::now();
     let (root, dir) = (dir.fd(), dir.path());
-    let mut walk = Walk {
-        dir,
-        options,
-        following,
-        used: vec![false; options.patterns.len()],
-        wanted: Vec::new(),
-        times: Times::new(),
-        entries: 0,
-    };
-    let about = nix::sys::stat::fstat(root).map_err(|source| io_error("stat", dir, source))?;
-    walk.times.insert(String::new(), FileStamp::new(&about).mtime_ns);
+    let mut walk = Walk { dir, options, following, wanted: Vec::new(), entries: 0 };
     let above = options.patterns.above();
     let mut directory = match options.patterns.is_empty() {
         true => Directory::default(),
         false => walk.directory(root, &mut String::new(), 0, above)?.unwrap_or_default(),
     };
-    let Walk { wanted, used, times: mut others, .. } = walk;
-
-    let bytes = wanted.iter().fold(0, |sum: u64, file| sum.saturating_add(file.stamp.size));
-    if let Some(max) = options.bytes_max.filter(|max| bytes > *max) {
-        return Err(TreeError::SizeLimit { mib: bytes >> 20, mib_max: max >> 20 });
-    }
+    let wanted = walk.wanted;
     let mut memo = options.hash_cache.map(|path| HashCache::load(path, started));
     let hashing = FileHasher {
         store,
@@ -185,33 +102,16 @@ pub(super) fn capture_with(
         memo.save(path);
     }
     for (wanted, digest) in wanted.iter().zip(&stored.digests) {
-        let file = match options.modes {
-            Modes::All => FileEntry::with_mode(*digest, wanted.mode),
-            Modes::Executable => FileEntry::plain(*digest, wanted.mode),
-        };
-        directory.insert(&wanted.path, Entry::File(file))?;
+        directory.insert(&wanted.path, Entry::File(FileEntry::plain(*digest, wanted.mode)))?;
     }
-    let mut added = stored.added;
-    let summary = match following {
-        Some(_) => encoded(&directory)?.0,
-        None => save_new(store, &directory, &mut added)?,
-    };
-    let unmatched = options.patterns.unmatched(&used);
-    let changed = wanted.iter().map(|file| (file.path.clone(), file.stamp.ctime_ns)).collect();
-    let mut times: Times =
-        wanted.into_iter().map(|file| (file.path, file.stamp.mtime_ns)).collect();
-    times.append(&mut others);
-    Ok(Capture { summary, directory, times, changed, unmatched, added })
+    Ok(directory)
 }
 
 struct Walk<'a> {
     dir: &'a Path,
     options: &'a CaptureOptions<'a>,
     following: Option<TraversalFn<'a>>,
-    used: Vec<bool>,
     wanted: Vec<FileToHash>,
-    /// Modification times of directories and symbolic links.
-    times: Times,
     entries: usize,
 }
 
@@ -266,7 +166,7 @@ impl Walk<'_> {
         };
         let kind = syscalls::kind(&stat);
         let is_file = kind == SFlag::S_IFREG || kind == SFlag::S_IFLNK;
-        let deciding = patterns.deciding_in(above, (path, is_file), &mut self.used);
+        let deciding = patterns.deciding_in(above, (path, is_file));
         let matched = patterns.is_selected(deciding);
         if kind == SFlag::S_IFDIR {
             if !patterns.may_select_below(path, deciding) {
@@ -286,18 +186,13 @@ impl Walk<'_> {
                     return Ok(true);
                 }
             }
-            let mut below = match self.directory(&inner, path, depth + 1, deciding)? {
+            let below = match self.directory(&inner, path, depth + 1, deciding)? {
                 Some(below) => below,
                 None if matched => Directory::default(),
                 None => return Ok(false),
             };
-            let mode = stat.st_mode & MODE_BITS;
-            if self.options.modes == Modes::All && mode != 0o755 {
-                below.mode = Some(mode);
-            }
             self.check_allowed(path, "")?;
             directory.entries.insert(name.to_owned(), Entry::Directory(below));
-            self.times.insert(path.clone(), FileStamp::new(&stat).mtime_ns);
             return Ok(true);
         }
         let may_lead_on = self.following.is_some() && kind == SFlag::S_IFLNK;
@@ -323,7 +218,6 @@ impl Walk<'_> {
             self.check_allowed(path, target)?;
         }
         directory.entries.insert(name.to_owned(), link);
-        self.times.insert(path.clone(), FileStamp::new(&stat).mtime_ns);
         Ok(true)
     }
 

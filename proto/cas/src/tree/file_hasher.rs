@@ -51,8 +51,6 @@ pub(crate) struct StoredFiles {
     /// The files' digests, in input order.
     pub(crate) digests: Vec<Digest>,
     pub(crate) rehashed: u32,
-    /// The blobs that were new to the store.
-    pub(crate) added: Vec<Digest>,
 }
 
 /// How to treat a file that is appended to while it is read.
@@ -111,7 +109,7 @@ impl FileHasher<'_> {
         if let Some(memo) = memo {
             memo.replace(wanted, &digests, read);
         }
-        Ok(StoredFiles { digests, rehashed: u32::try_from(read).unwrap_or(u32::MAX), added })
+        Ok(StoredFiles { digests, rehashed: u32::try_from(read).unwrap_or(u32::MAX) })
     }
 
     /// Runs the worker threads. Returns each file's position and digest, in arbitrary order.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
-use super::capture::{CaptureOptions, Modes, Traversal, capture_with};
+use super::capture::{CaptureOptions, Traversal, capture_with};
 use super::file_hasher::RejectFilter;
 use super::{
     Directory, ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Patterns, Progress, TreeError, io_error,
@@ -47,7 +47,7 @@ pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 ///
 /// # Errors
 ///
-/// Same as [`crate::tree::capture`], as well as [`TreeError::Io`] if a link's target cannot be opened,
+/// Same as [`super::snapshot_dir`], as well as [`TreeError::Io`] if a link's target cannot be opened,
 /// and [`TreeError::TooManySymlinks`].
 pub fn capture_followed(
     store: &Store,
@@ -100,15 +100,9 @@ impl SymlinkWalk<'_> {
             false => Ok(false),
         };
         let refuse: Option<RejectFilter<'_>> = Some(&refuse);
-        let options = CaptureOptions {
-            patterns,
-            modes: Modes::Executable,
-            hash_cache: None,
-            refuse,
-            bytes_max: None,
-        };
+        let options = CaptureOptions { patterns, hash_cache: None, refuse };
         let ask = |about: &FileStat, directory: Option<&OwnedFd>| self.traversal(about, directory);
-        let mut directory = capture_with(self.store, dir, &options, Some(&ask))?.directory;
+        let mut directory = capture_with(self.store, dir, &options, Some(&ask))?;
         let mut links = Vec::new();
         directory.visit(&mut |path, entry| {
             self.entries += 1;

@@ -1,4 +1,4 @@
-//! Loads trees into memory, selects parts of them, and saves them to the store.
+//! Loads trees into memory and saves them to the store.
 
 use std::collections::HashMap;
 
@@ -7,17 +7,9 @@ use steading_proto::reapi;
 
 use super::child_digests::wire_digest;
 use super::encoding::{Reader, encode_directory, file_entry, unix_mode};
-use super::{DEPTH_MAX, Directory, Entry, Patterns, TreeError, TreeSummary};
+use super::{DEPTH_MAX, Directory, Entry, TreeError, TreeSummary};
 use crate::hash::digest_of;
 use crate::store::Store;
-
-/// The part of a tree that a pattern list selects.
-#[derive(Clone, Debug)]
-pub struct Selection {
-    pub directory: Directory,
-    /// The include patterns that matched no path, in their original form.
-    pub unmatched: Vec<String>,
-}
 
 /// Loads a whole tree into memory.
 ///
@@ -71,18 +63,7 @@ fn load_folder(
 ///
 /// [`TreeError::Store`] on a disk error.
 pub fn save(store: &Store, directory: &Directory) -> Result<TreeSummary, TreeError> {
-    save_new(store, directory, &mut Vec::new())
-}
-
-/// Like [`save`], but also appends the digests of the newly stored messages to `added`.
-pub(super) fn save_new(
-    store: &Store,
-    directory: &Directory,
-    added: &mut Vec<Digest>,
-) -> Result<TreeSummary, TreeError> {
     let (summary, messages) = encoded(directory)?;
-    let is_new = |digest: &&Digest| !store.contains(DigestFunction::Blake3, digest);
-    added.extend(messages.keys().filter(is_new));
     store.put_hashed(DigestFunction::Blake3, &Vec::from_iter(messages))?;
     Ok(summary)
 }
@@ -112,45 +93,6 @@ fn encode(
     let digest = digest_of(DigestFunction::Blake3, &message);
     messages.insert(digest, message);
     Ok(digest)
-}
-
-/// Returns the part of a tree that `patterns` selects. A directory is kept if it is selected itself
-/// or contains a selected entry.
-pub fn select(directory: &Directory, patterns: &Patterns) -> Selection {
-    let mut used = vec![false; patterns.len()];
-    let above = patterns.above();
-    let chosen = select_below(directory, patterns, above, &mut String::new(), &mut used);
-    Selection { directory: chosen.unwrap_or_default(), unmatched: patterns.unmatched(&used) }
-}
-
-fn select_below(
-    directory: &Directory,
-    patterns: &Patterns,
-    above: Option<usize>,
-    path: &mut String,
-    used: &mut [bool],
-) -> Option<Directory> {
-    let mut chosen = Directory { mode: directory.mode, ..Directory::default() };
-    let len = path.len();
-    for (name, entry) in &directory.entries {
-        if len > 0 {
-            path.push('/');
-        }
-        path.push_str(name);
-        let deciding = patterns.deciding_in(above, (path, !entry.is_directory()), used);
-        let matched = patterns.is_selected(deciding);
-        let kept = match entry {
-            Entry::Directory(below) => select_below(below, patterns, deciding, path, used)
-                .or_else(|| matched.then(Directory::default))
-                .map(Entry::Directory),
-            Entry::File(_) | Entry::Symlink { .. } => matched.then(|| entry.clone()),
-        };
-        if let Some(kept) = kept {
-            chosen.entries.insert(name.clone(), kept);
-        }
-        path.truncate(len);
-    }
-    (!chosen.entries.is_empty()).then_some(chosen)
 }
 
 /// Loads a tree and visits all entries in name order, each directory before its content.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
-use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid};
 use parking_lot::{Condvar, Mutex};
@@ -16,16 +16,16 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::child_digests::wire_digest;
-use super::encoding::{Reader, file_entry, unix_mode};
+use super::encoding::{Reader, file_entry};
 use super::io_error;
-use super::{DEPTH_MAX, Directory, Entry, FileEntry, MODE_BITS};
-use super::{Materialize, MaterializeMode, Modes, Mtime};
+use super::{DEPTH_MAX, FileEntry, MODE_BITS};
+use super::{Materialize, MaterializeMode};
 use super::{TreeError, TreeSummary};
 use crate::fs::dir_handle::Dir;
 use crate::fs::name_encoding::{to_c_name, to_os_name};
 use crate::fs::recursive_remove::{grant_owner_access, remove_at};
 use crate::fs::sparse_files;
-use crate::fs::syscalls::{self, FileStamp};
+use crate::fs::syscalls;
 use crate::store::{FIXED_TIME_S, LinkOutcome, Store};
 
 /// Number of writer threads. More than two only contend for locks in the file system.
@@ -51,7 +51,7 @@ pub fn materialize(
     store: &Store,
     root: &Digest,
     dest: &Path,
-    options: &Materialize<'_>,
+    options: &Materialize,
 ) -> Result<TreeSummary, TreeError> {
     std::fs::create_dir_all(dest).map_err(|source| io_error("create", dest, source))?;
     let dest = Dir::open(dest).map_err(|source| io_error("open", dest, source))?;
@@ -67,38 +67,20 @@ pub fn materialize_in(
     store: &Store,
     root: &Digest,
     dest: &Dir,
-    options: &Materialize<'_>,
+    options: &Materialize,
 ) -> Result<TreeSummary, TreeError> {
-    write(store, root, dest, options, None)
-}
-
-/// The implementation of [`materialize_in`].
-///
-/// When a cached step's outputs are applied, `over` is the step's input tree, and only the paths
-/// that `options.mtime` lists are written. All other paths are left unchanged, including the
-/// timestamps of directories.
-pub(super) fn write(
-    store: &Store,
-    root: &Digest,
-    dest: &Dir,
-    options: &Materialize<'_>,
-    over: Option<&Directory>,
-) -> Result<TreeSummary, TreeError> {
-    let uniform_time = match (options.mode, options.mtime) {
-        (MaterializeMode::ReadOnlyLower, _) => Some(FIXED_TIME_S * 1_000_000_000),
-        (MaterializeMode::Writable, Mtime::Now) => Some(
-            dest.touch()
-                .map_err(|source| io_error("set the modification time of", dest.path(), source))?,
-        ),
-        (MaterializeMode::Writable, Mtime::Each(_)) => None,
+    let time_ns = match options.mode {
+        MaterializeMode::ReadOnlyLower => FIXED_TIME_S * 1_000_000_000,
+        MaterializeMode::Writable => dest
+            .touch()
+            .map_err(|source| io_error("set the modification time of", dest.path(), source))?,
     };
     let work = Materializer {
         store,
         dest: dest.path(),
         root: dest.fd(),
         options,
-        uniform_time,
-        over,
+        time: TimeSpec::new(time_ns.div_euclid(1_000_000_000), time_ns.rem_euclid(1_000_000_000)),
         reader: Mutex::new(Reader::new(store, DigestFunction::Blake3)),
         queue: Mutex::new(Queue::default()),
         changed: Condvar::new(),
@@ -112,16 +94,16 @@ pub(super) fn write(
     }
     // Finish children before their parents, because a parent's final mode may deny access.
     queue.directories.sort_unstable_by(|a, b| b.cmp(a));
-    for (path, mode, time) in &queue.directories {
-        work.finish_directory(path, *mode, *time)
+    for (path, mode) in &queue.directories {
+        work.finish_directory(path, *mode)
             .map_err(|source| io_error("set the attributes of", dest.path().join(path), source))?;
     }
     Ok(TreeSummary { root: *root, files: queue.files, bytes: queue.bytes })
 }
 
 enum Job {
-    /// Writes one directory. `mode` is applied after its content is written, unless the tree
-    /// specifies a mode. `None` keeps the current mode.
+    /// Writes one directory. `mode` is applied after its content is written. `None` keeps
+    /// the current mode.
     Directory {
         path: String,
         digest: Digest,
@@ -140,8 +122,8 @@ struct Queue {
     jobs: Vec<Job>,
     running: usize,
     failed: Option<TreeError>,
-    /// Each directory's final mode and time, which are applied after all content is written.
-    directories: Vec<(String, Option<u32>, Option<TimeSpec>)>,
+    /// Each directory's final mode, which is applied after all content is written.
+    directories: Vec<(String, Option<u32>)>,
     files: u32,
     bytes: u64,
 }
@@ -150,11 +132,9 @@ struct Materializer<'a> {
     store: &'a Store,
     dest: &'a Path,
     root: &'a OwnedFd,
-    options: &'a Materialize<'a>,
-    /// The modification time for all entries, in nanoseconds since the Unix epoch. `None` means
-    /// that each entry has its own time.
-    uniform_time: Option<i64>,
-    over: Option<&'a Directory>,
+    options: &'a Materialize,
+    /// The modification time of all entries.
+    time: TimeSpec,
     reader: Mutex<Reader<'a>>,
     queue: Mutex<Queue>,
     changed: Condvar,
@@ -238,21 +218,9 @@ impl Materializer<'_> {
         let message = Arc::new(self.reader.lock().read(digest)?);
         let malformed = |why| TreeError::Malformed { digest: *digest, why };
         let fd = self.open(&path)?;
-        let written = self.writes(&path);
-        let time = match written {
-            true => self.time(&path, ""),
-            // Record the directory's modification time before writing into the directory, so that
-            // the time can be restored.
-            false => {
-                nix::sys::stat::fstat(&fd).ok().map(|stat| time_of(FileStamp::new(&stat).mtime_ns))
-            }
-        };
         let mut jobs = Vec::new();
         for node in &message.directories {
             let below = join(&path, &node.name);
-            if !self.writes(&below) && !self.options.lists_below(&below) {
-                continue;
-            }
             let mode = self
                 .make_directory(&fd, &node.name)
                 .map_err(|source| self.error("create directory", &below, source))?;
@@ -267,24 +235,15 @@ impl Materializer<'_> {
             self.push(jobs);
         }
         for node in &message.symlinks {
-            if !self.writes(&join(&path, &node.name)) {
-                continue;
-            }
             self.replacing(&fd, &node.name, || {
                 nix::unistd::symlinkat(&*to_os_name(&node.target), &fd, &*to_os_name(&node.name))
             })
-            .and_then(|()| self.finish_link(&fd, &path, &node.name))
+            .and_then(|()| self.finish_link(&fd, &node.name))
             .map_err(|source| self.error("create symlink", &join(&path, &node.name), source))?;
             worker.files += 1;
         }
         self.files(&fd, &path, &message, 0, worker)?;
-        let mode = match (self.options.mode, self.options.modes) {
-            (MaterializeMode::Writable, Modes::All) if written && !path.is_empty() => {
-                Some(unix_mode(message.node_properties.as_ref()).unwrap_or(0o755))
-            }
-            _ => mode,
-        };
-        self.queue.lock().directories.push((path, mode, time));
+        self.queue.lock().directories.push((path, mode));
         Ok(())
     }
 
@@ -316,70 +275,28 @@ impl Materializer<'_> {
         Ok(None)
     }
 
-    fn finish_link(&self, fd: &OwnedFd, path: &str, name: &str) -> Result<(), Errno> {
+    fn finish_link(&self, fd: &OwnedFd, name: &str) -> Result<(), Errno> {
         if let Some((uid, gid)) = self.options.owner {
             let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
             nix::unistd::fchownat(fd, &*to_os_name(name), uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
-        let Some(time) = self.time(path, name) else { return Ok(()) };
         nix::sys::stat::utimensat(
             fd,
             &*to_os_name(name),
-            &time,
-            &time,
+            &self.time,
+            &self.time,
             UtimensatFlags::NoFollowSymlink,
         )
     }
 
-    fn finish_directory(
-        &self,
-        path: &str,
-        mode: Option<u32>,
-        time: Option<TimeSpec>,
-    ) -> Result<(), Errno> {
-        if mode.is_none() && time.is_none() {
-            return Ok(());
-        }
+    fn finish_directory(&self, path: &str, mode: Option<u32>) -> Result<(), Errno> {
         let directory = syscalls::open_directory(self.root, &to_os_name(path))?;
-        match stamp(&directory, mode, time) {
+        match stamp(&directory, mode, self.time) {
             // The directory is writable but belongs to another user, so leave its attributes
             // unchanged.
             Err(Errno::EPERM) => Ok(()),
             finished => finished,
         }
-    }
-
-    /// Returns the modification time to set for an entry. `None` keeps the time of writing.
-    fn time(&self, path: &str, name: &str) -> Option<TimeSpec> {
-        let time = match (self.uniform_time, self.options.mtime) {
-            (Some(time), _) => time,
-            (None, Mtime::Each(times)) if name.is_empty() => *times.get(path)?,
-            (None, Mtime::Each(times)) => *times.get(&join(path, name))?,
-            (None, Mtime::Now) => return None,
-        };
-        Some(time_of(time))
-    }
-
-    /// Whether `path` is to be written rather than left unchanged.
-    fn writes(&self, path: &str) -> bool {
-        self.over.is_none() || self.options.lists(path)
-    }
-
-    /// Updates only a file's mode and time if the step did not change its content, so that
-    /// processes with the file open are not disturbed. Returns false if the file must be rewritten.
-    fn touch(&self, fd: &OwnedFd, path: &str, name: &str, entry: &FileEntry) -> bool {
-        let given = self.over.and_then(|given| given.get(&join(path, name)));
-        if !matches!(given, Some(Entry::File(given)) if given.digest == entry.digest) {
-            return false;
-        }
-        let Ok(file) = syscalls::open_beneath(fd, &to_os_name(name), syscalls::READ) else {
-            return false;
-        };
-        let is_file = |stat: FileStat| syscalls::kind(&stat) == SFlag::S_IFREG;
-        if !nix::sys::stat::fstat(&file).is_ok_and(is_file) {
-            return false;
-        }
-        stamp(&file, Some(self.options.permissions(entry)), self.time(path, name)).is_ok()
     }
 
     /// Runs `make`. If the name already exists, removes the existing entry and retries.
@@ -408,9 +325,6 @@ impl Materializer<'_> {
     ) -> Result<(), TreeError> {
         let until = message.files.len().min(from + TAKE_FILES);
         for node in &message.files[from..until] {
-            if !self.writes(&join(path, &node.name)) {
-                continue;
-            }
             let entry = file_entry(node).map_err(|why| TreeError::Malformed {
                 digest: Digest { hash: [0; 32], size: 0 },
                 why,
@@ -447,9 +361,6 @@ impl Materializer<'_> {
         entry: &FileEntry,
         worker: &mut WorkerState,
     ) -> Result<(), TreeError> {
-        if self.touch(fd, path, name, entry) {
-            return Ok(());
-        }
         let error =
             |source: std::io::Error| io_error("write", self.dest.join(join(path, name)), source);
         let blob = self.store.open_blob(DigestFunction::Blake3, &entry.digest)?;
@@ -470,27 +381,24 @@ impl Materializer<'_> {
             sparse_files::copy(&mut blob, &mut file).map_err(error)?;
         }
         let mode = match self.options.mode {
-            MaterializeMode::Writable => self.options.permissions(entry),
+            MaterializeMode::Writable if entry.executable => 0o755,
+            MaterializeMode::Writable => 0o644,
             MaterializeMode::ReadOnlyLower if entry.executable => 0o555,
             MaterializeMode::ReadOnlyLower => 0o444,
         };
         // Set the time last, so that no later operation changes it.
         syscalls::set_owner(&file, self.options.owner)
-            .and_then(|()| stamp(&file, Some(mode), self.time(path, name)))
+            .and_then(|()| stamp(&file, Some(mode), self.time))
             .map_err(|source| error(source.into()))
     }
 }
 
-fn time_of(time_ns: i64) -> TimeSpec {
-    TimeSpec::new(time_ns.div_euclid(1_000_000_000), time_ns.rem_euclid(1_000_000_000))
-}
-
-/// Sets a file's mode and then its timestamps, skipping any that is `None`.
-fn stamp(file: impl AsFd, mode: Option<u32>, time: Option<TimeSpec>) -> Result<(), Errno> {
+/// Sets a file's mode, if given, and then its timestamps.
+fn stamp(file: impl AsFd, mode: Option<u32>, time: TimeSpec) -> Result<(), Errno> {
     if let Some(mode) = mode {
         nix::sys::stat::fchmod(&file, Mode::from_bits_truncate(mode))?;
     }
-    time.map_or(Ok(()), |time| nix::sys::stat::futimens(&file, &time, &time))
+    nix::sys::stat::futimens(&file, &time, &time)
 }
 
 fn join(path: &str, name: &str) -> String {

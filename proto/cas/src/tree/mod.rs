@@ -7,7 +7,6 @@
 //! Trees are untrusted input. Every message is validated when it is read, and symbolic links are
 //! followed only by [`capture_followed`].
 
-mod apply_layer;
 pub mod brace_expansion;
 mod capture;
 pub(crate) mod child_digests;
@@ -31,8 +30,7 @@ use steading_model::Digest;
 
 use crate::store::StoreError;
 
-pub use apply_layer::{Change, apply_layer};
-pub use capture::{Capture, CaptureOptions, Modes, capture, capture_in, snapshot_dir};
+pub use capture::snapshot_dir;
 pub(crate) use capture::{read_link, unsupported};
 pub(crate) use child_digests::wire_digest;
 pub(crate) use encoding::Reader as TreeReader;
@@ -41,10 +39,10 @@ pub(crate) use file_hasher::FileHasher;
 pub use file_hasher::RejectFilter;
 pub use follow_symlinks::{CancelCheck, UserView, capture_file, capture_followed};
 pub(crate) use in_memory::load_with_messages;
-pub use in_memory::{Selection, load, save, select, walk};
+pub use in_memory::{load, save, walk};
 pub use materialize::{materialize, materialize_in};
-pub use materialize_options::{Materialize, MaterializeMode, Mtime};
-pub use patterns::{PatternError, Patterns, Progress, VOLATILE_BUILD_FILES};
+pub use materialize_options::{Materialize, MaterializeMode};
+pub use patterns::{PatternError, Patterns, Progress};
 pub use resolve_symlinks::{entry_exists, file_at, without_links};
 
 /// Maximum nesting depth of directories. Realistic paths exceed Linux's path length limit well
@@ -67,10 +65,6 @@ pub const TARGET_BYTES_MAX: usize = 4095;
 
 /// The twelve permission bits, including setuid, setgid and sticky.
 const MODE_BITS: u32 = 0o7777;
-
-/// Modification times of files, symbolic links and directories by path, in nanoseconds since the
-/// Unix epoch. The empty path is the tree's root.
-pub type Times = BTreeMap<String, i64>;
 
 /// A regular file in a tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -165,9 +159,6 @@ pub enum TreeError {
     TooDeep { path: String },
     #[error("the directory tree has more than {ENTRIES_MAX} entries")]
     TooLarge,
-    /// The files exceed the capture's size limit.
-    #[error("the files total {mib} MiB, which exceeds the limit of {mib_max} MiB")]
-    SizeLimit { mib: u64, mib_max: u64 },
     #[error(
         "followed symlinks to more than {FOLLOWED_MAX} directories, most recently at `{path}`; \
          exclude directories that link to each other (for example with `!**/node_modules/**`), or \

@@ -1,8 +1,4 @@
 //! Glob patterns that select parts of a tree.
-//!
-//! `.git` is visible to a cached step, and is part of the step's cache key, only if a pattern names
-//! `.git` explicitly. `**` does not match `.git`. Git's index contains timestamps, so a step that
-//! needs cache hits has to exclude the index: `['.git', '!.git/index']`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,22 +21,6 @@ const NO_GIT: &str = "!**/.git";
 
 /// Excludes Python's bytecode caches, which Python regenerates when they are missing.
 const NO_BYTECODE: &str = "!**/__pycache__";
-
-/// Exclusions for build tool bookkeeping that changes on every run:
-///
-/// - CMake's configure logs, which contain random names
-/// - Cargo's cached compiler information and incremental compilation data
-/// - pnpm's records of when it last checked its packages
-pub const VOLATILE_BUILD_FILES: [&str; 8] = [
-    "!**/CMakeFiles/CMakeConfigureLog.yaml",
-    "!**/CMakeFiles/CMakeError.log",
-    "!**/CMakeFiles/CMakeOutput.log",
-    "!**/.rustc_info.json",
-    "!**/node_modules/.modules.yaml",
-    "!**/node_modules/.pnpm-workspace-state*.json",
-    "!**/target/{debug,release}/incremental",
-    "!**/target/*/{debug,release}/incremental",
-];
 
 /// An error in a user's pattern list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,8 +68,6 @@ pub struct Patterns {
 
 #[derive(Clone, Debug)]
 struct Row {
-    /// The pattern in its original form. Consecutive rows may come from the same pattern.
-    text: String,
     glob: String,
     exclude: bool,
     /// Whether the pattern matches only directories, like a trailing `/` in `.gitignore`.
@@ -100,7 +78,7 @@ impl Row {
     /// `glob` is the pattern without its leading `!`.
     fn of(text: &str, glob: &str) -> Result<Self, PatternError> {
         let (glob, exclude) = (normalize(text, glob)?, text.starts_with('!'));
-        Ok(Self { text: text.to_owned(), glob, exclude, is_directory_only: false })
+        Ok(Self { glob, exclude, is_directory_only: false })
     }
 }
 
@@ -195,16 +173,6 @@ impl Patterns {
         WORKSPACE.clone()
     }
 
-    /// Like [`Patterns::whole_workspace`], but also excludes [`VOLATILE_BUILD_FILES`], for use as a
-    /// step's input.
-    pub fn whole_input() -> Self {
-        static INPUT: LazyLock<Patterns> = LazyLock::new(|| {
-            let all = [&["**", NO_GIT, NO_BYTECODE], &VOLATILE_BUILD_FILES[..]].concat();
-            Patterns::parse(&all).expect("all are globs")
-        });
-        INPUT.clone()
-    }
-
     /// Selects everything.
     pub fn all() -> Self {
         static ALL: LazyLock<Patterns> =
@@ -248,7 +216,7 @@ impl Patterns {
     /// [`Patterns::declared`]. `is_file` is true for a file or symbolic link.
     pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
         let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
-        self.is_selected(self.deciding_in(above, (path, is_file), &mut []))
+        self.is_selected(self.deciding_in(above, (path, is_file)))
     }
 
     /// Whether any include pattern may match inside this directory, ignoring exclusions.
@@ -276,23 +244,16 @@ impl Patterns {
     /// Like [`Patterns::deciding`], given the result for the parent directory in `above`. This
     /// avoids rematching every ancestor during a deep tree walk.
     pub fn deciding_below(&self, above: Option<usize>, path: &str) -> Option<usize> {
-        self.deciding_in(above, (path, false), &mut [])
+        self.deciding_in(above, (path, false))
     }
 
-    /// Like [`Patterns::deciding_below`], but honours directory-only patterns. Also marks the
-    /// matching patterns in `used`, so that unmatched patterns can be reported.
+    /// Like [`Patterns::deciding_below`], but honours directory-only patterns.
     pub fn deciding_in(
         &self,
         above: Option<usize>,
         (path, is_file): (&str, bool),
-        used: &mut [bool],
     ) -> Option<usize> {
         let rows = self.globs.matches(&*self.full_path(path));
-        for row in &rows {
-            if let Some(used) = used.get_mut(*row) {
-                *used = true;
-            }
-        }
         rows.into_iter().rfind(|row| !(is_file && self.rows[*row].is_directory_only)).max(above)
     }
 
@@ -324,11 +285,6 @@ impl Patterns {
         Some(Progress { deciding: self.deciding(folder), begins })
     }
 
-    /// Returns the number of globs after expansion.
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
     /// Whether the list has no include pattern, and therefore selects nothing.
     pub fn is_empty(&self) -> bool {
         self.rows.iter().all(|row| row.exclude)
@@ -339,15 +295,6 @@ impl Patterns {
             "" => Cow::Borrowed(path),
             base => Cow::Owned(format!("{base}{path}")),
         }
-    }
-
-    /// Returns the include patterns that are not marked in `used`, in their original form.
-    pub(crate) fn unmatched(&self, used: &[bool]) -> Vec<String> {
-        let rows = Vec::from_iter(self.rows.iter().zip(used));
-        rows.chunk_by(|one, next| one.0.text == next.0.text)
-            .filter(|same| same.iter().all(|(row, used)| !**used && !row.exclude))
-            .map(|same| same[0].0.text.clone())
-            .collect()
     }
 }
 
@@ -434,13 +381,5 @@ mod tests {
         assert!(matches!(Patterns::parse(&["a/".repeat(2_000)]), Err(PatternError::TooMuch(_))));
         assert!(matches!(Patterns::declared(&["{a,..}/b"]), Err(PatternError::Outside(_))));
         assert!(matches!(Patterns::declared(&["{1..999}"; 5]), Err(PatternError::TooMuch(_))));
-    }
-
-    #[test]
-    fn pattern_counts_as_matched_if_any_alternative_matches() {
-        let patterns = Patterns::declared(&["{a,b}", "{c,d}"]).unwrap();
-        let mut used = vec![false; patterns.len()];
-        patterns.deciding_in(None, ("b", true), &mut used);
-        assert_eq!(patterns.unmatched(&used), ["{c,d}"]);
     }
 }

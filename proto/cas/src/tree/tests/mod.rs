@@ -15,13 +15,10 @@ use super::*;
 use crate::fs::dir_handle::Dir;
 use crate::store::{Store, StoreOptions};
 
+mod capture;
 mod follow_symlinks;
-mod layers;
 
 const BLAKE3: DigestFunction = DigestFunction::Blake3;
-
-/// Options that restore all permission bits.
-const EXACT: Materialize<'static> = Materialize { modes: Modes::All, ..Materialize::WRITABLE };
 
 #[test]
 fn a_tree_comes_back_as_it_was() {
@@ -54,28 +51,6 @@ fn equal_trees_have_equal_digests_whatever_the_umask() {
     assert_eq!(fixture.capture(&["**"]), tree);
     fixture.write("a", "a", 0o744);
     assert_ne!(fixture.capture(&["**"]), tree);
-}
-
-#[test]
-fn all_permission_bits_are_kept_where_they_are_asked_for() {
-    let fixture = Fixture::new();
-    fixture.write("in/secret", "s", 0o600);
-    fixture.write("in/group", "g", 0o775);
-    fs::set_permissions(fixture.dir.path().join("in"), fs::Permissions::from_mode(0o750)).unwrap();
-    let patterns = Patterns::all();
-    let options = CaptureOptions {
-        patterns: &patterns,
-        modes: Modes::All,
-        hash_cache: None,
-        refuse: None,
-        bytes_max: None,
-    };
-    let capture = capture(&fixture.store, fixture.dir.path(), &options).unwrap();
-    let out = TempDir::new().unwrap();
-    let root = &capture.summary.root;
-    materialize(&fixture.store, root, out.path(), &EXACT).unwrap();
-    assert_eq!(describe(out.path()), describe(fixture.dir.path()));
-    assert_eq!(load(&fixture.store, root).unwrap(), capture.directory);
 }
 
 #[test]
@@ -121,27 +96,13 @@ fn patterns_that_leave_the_workspace_are_refused() {
 }
 
 #[test]
-fn a_selection_names_the_patterns_that_chose_nothing() {
+fn capture_stores_only_the_selected_paths() {
     let fixture = Fixture::new();
     fixture.write("src/a.c", "a", 0o644);
     fixture.write("src/b.h", "b", 0o644);
     fs::create_dir_all(fixture.dir.path().join("empty")).unwrap();
-    let whole = fixture.capture(&["**"]);
-    let patterns = Patterns::parse(&["src/*.c", "empty", "gone/*.o", "!src/never"]).unwrap();
-    let selection = select(&load(&fixture.store, &whole.root).unwrap(), &patterns);
-    let chosen = save(&fixture.store, &selection.directory).unwrap();
-    assert_eq!(selection.unmatched, ["gone/*.o"]);
+    let chosen = fixture.capture(&["src/*.c", "empty", "gone/*.o", "!src/never"]);
     assert_eq!(fixture.paths(&chosen.root), ["empty/", "src/", "src/a.c"]);
-    // Selecting on disk and selecting from a stored tree give the same result.
-    let options = CaptureOptions {
-        patterns: &patterns,
-        modes: Modes::Executable,
-        hash_cache: None,
-        refuse: None,
-        bytes_max: None,
-    };
-    let capture = capture(&fixture.store, fixture.dir.path(), &options).unwrap();
-    assert_eq!((capture.summary, capture.unmatched), (chosen, selection.unmatched));
 }
 
 #[test]
@@ -312,25 +273,10 @@ fn nothing_is_written_or_read_through_a_symbolic_link() {
     assert_eq!(fs::read_to_string(outside.path().join("file")).unwrap(), "precious");
     assert_eq!(fixture.capture_of(out.path(), &["**"]), tree);
 
-    // Capturing and removing do not follow symbolic links either.
+    // Capturing does not follow symbolic links either.
     symlink(outside.path(), out.path().join("way-out")).unwrap();
     let captured = fixture.capture_of(out.path(), &["way-out"]);
     assert_eq!(fixture.paths(&captured.root), ["way-out"]);
-    let nothing = save(&fixture.store, &Directory::default()).unwrap().root;
-    let all = Patterns::all();
-    let given = load(&fixture.store, &fixture.capture_of(out.path(), &["**"]).root).unwrap();
-    let made = &Directory::default();
-    let change = Change { given: &given, chosen: &all, made, replaced: &all };
-    apply_layer(
-        &fixture.store,
-        &nothing,
-        &Dir::open(out.path()).unwrap(),
-        &change,
-        &Materialize::WRITABLE,
-    )
-    .unwrap();
-    assert_eq!(describe(out.path()), []);
-    assert!(outside.path().join("file").exists());
 }
 
 #[test]
@@ -411,13 +357,19 @@ proptest! {
         let tree = save(&fixture.store, &folder).unwrap();
         prop_assert_eq!(&load(&fixture.store, &tree.root).unwrap(), &folder);
         let out = TempDir::new().unwrap();
-        let written = materialize(&fixture.store, &tree.root, out.path(), &EXACT);
+        let written = materialize(&fixture.store, &tree.root, out.path(), &Materialize::WRITABLE);
         prop_assert_eq!(written.unwrap(), tree);
-        let patterns = Patterns::all();
-        let options = CaptureOptions { patterns: &patterns, modes: Modes::All, hash_cache: None, refuse: None, bytes_max: None };
-        let captured = capture(&fixture.store, out.path(), &options).unwrap();
-        prop_assert_eq!(captured.directory, folder);
-        prop_assert_eq!(captured.summary, tree);
+        // Only the executable bit of each mode survives on disk.
+        let mut plain = Directory::default();
+        folder.visit(&mut |path, entry| {
+            let entry = match entry {
+                Entry::File(file) => Entry::File(FileEntry { mode: None, ..*file }),
+                other => other.clone(),
+            };
+            plain.insert(path, entry).unwrap();
+        });
+        let captured = fixture.capture_of(out.path(), &["**"]);
+        prop_assert_eq!(load(&fixture.store, &captured.root).unwrap(), plain);
     }
 
     #[test]
