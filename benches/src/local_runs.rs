@@ -114,8 +114,7 @@ pub(crate) fn during_disk_writeback(stead: &Path, scratch: &Path) -> anyhow::Res
     Ok(())
 }
 
-const CACHED_STEP: &str =
-    "      - run: 'true'\n        x-steading: {cache: {inputs: [], outputs: []}}\n";
+const CACHED_STEP: &str = "      - run: 'true'\n        x-steading: {cache: true}\n";
 
 /// Creates a project with one workflow of `keys` × `legs` jobs that each run `step`.
 fn project(

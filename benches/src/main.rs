@@ -39,7 +39,8 @@ struct Arguments {
     /// The default is all of: proposals, group, placement, latency, trivial, thousand, busy, tree,
     /// failover, restored, whole, artifact, scrape, turns, peers, lookups, steps, framing.
     ///
-    /// These run only when named: bucket, crowd, once, containers, isolation (requires root).
+    /// These run only when named: bucket, crowd, once, containers, isolation (requires root),
+    /// observed (requires cc, npm and GNU time).
     measures: Vec<String>,
     /// Image for `containers`; it must contain `sh` and be available locally
     #[arg(long, default_value = "busybox")]
@@ -109,6 +110,7 @@ fn main() -> anyhow::Result<()> {
         "crowd",
         "once",
         "isolation",
+        "observed",
     ];
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
@@ -157,6 +159,9 @@ fn main() -> anyhow::Result<()> {
     }
     if names("isolation") {
         isolation::measure(&stead, &scratch)?;
+    }
+    if names("observed") {
+        cache::observed_steps::measure(&stead, &scratch)?;
     }
     if wants("thousand") {
         local_runs::thousand_jobs(&stead, &scratch)?;

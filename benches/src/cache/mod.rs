@@ -1,7 +1,8 @@
-//! Cache benchmarks: object store latency, transfers between agents, REAPI lookups, step cache hits
+//! Cache benchmarks: object store latency, transfers between agents, REAPI lookups, the step cache
 //! and hand-written framing.
 
 pub(crate) mod framing;
+pub(crate) mod observed_steps;
 pub(crate) mod peer_transfers;
 pub(crate) mod reapi_lookups;
 pub(crate) mod s3_bucket;

@@ -27,7 +27,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> 
     std::fs::create_dir(&project)?;
     for jobs in [10, 1_000] {
         let step = |number| {
-            let cache = json!({"cache": {"inputs": [], "outputs": []}});
+            let cache = json!({"cache": true});
             json!({"run": format!("true {number}"), "x-steading": cache})
         };
         let job = |number: usize| {
