@@ -15,8 +15,9 @@ async fn claim_holder_reports_the_outcome() {
     for (script, outcomes, resolution) in [
         ("> out.txt", SUCCESS, "published"),
         ("exit 1", FAILURE, "failed"),
-        ("echo the output is missing", FAILURE, "failed"),
-        ("> out.txt; echo ::add-mask::hunter22", SUCCESS, "abandoned"),
+        ("kill -KILL $$", FAILURE, "abandoned"),
+        ("echo the output is missing", FAILURE, "released"),
+        ("> out.txt; echo ::add-mask::hunter22", SUCCESS, "released"),
     ] {
         let mut coordinator = connect(&mut agent, vec![Decision::Build(<_>::default())]);
         cached_job(script).check_on(&agent, outcomes).await;

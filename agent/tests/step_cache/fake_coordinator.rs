@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use steading_agent::step_cache::Claims;
 use steading_agent::{Cluster, CoordinatorClient};
+use steading_model::Digest;
 use steading_proto::v1::agents_server::{Agents, AgentsServer};
 use steading_proto::v1::claim_action_response::Decision;
 use steading_proto::v1::resolve_claim_request::Resolution;
@@ -53,7 +54,8 @@ impl Coordinator {
             Resolution::Published(_) => "published",
             Resolution::Failed(failed) => {
                 self.detail = failed.detail_digest;
-                "failed"
+                // An empty detail makes all waiting jobs execute the step at once.
+                if self.detail.parse::<Digest>().unwrap().size == 0 { "released" } else { "failed" }
             }
             Resolution::Abandoned(_) => "abandoned",
         }

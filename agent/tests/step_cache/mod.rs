@@ -35,7 +35,11 @@ async fn hit_has_the_same_effects_as_an_execution() {
         assert_eq!(ended.end.counts.cacheable_executed, u32::from(!is_cached));
         assert_eq!(ended.log(2), "data\nV /added\n");
         let result = &ended.end.result;
-        seen.push((ended.log(1), result.annotations.clone(), result.summary.clone()));
+        seen.push((
+            ended.log(1).replace(FIRST_MISS, ""),
+            result.annotations.clone(),
+            result.summary.clone(),
+        ));
     }
     assert_eq!(seen[0], seen[1]);
     assert_eq!(seen[0].0, "##[warning]look\nprinted\n");
@@ -81,7 +85,7 @@ async fn result_is_cached_despite_eviction_during_the_step() {
     };
     let run = || job_with(script, CacheSpec::whole_workspace()).check_on(&agent, SUCCESS);
     let (first, ()) = tokio::join!(run(), evict);
-    assert_eq!(first.log(1), "");
+    assert_eq!(first.log(1), FIRST_MISS);
     assert!(is_hit(&run().await));
 }
 
@@ -113,9 +117,12 @@ async fn timeout_ends_the_step_and_restores_hidden_files() {
     let steps = vec![run_step("echo kept > other"), step];
     let ended = job(steps).check_on(&agent, "success failure").await;
     let log = ended.log(1);
-    assert!(log.starts_with("started\n") && log.contains("timed out"), "{log}");
+    assert!(log.contains("\nstarted\n") && log.contains("timed out"), "{log}");
     assert_eq!(fs::read_to_string(ended.workspace.join("other")).unwrap(), "kept\n");
 }
+
+/// The line that the log of a step's first execution starts with.
+const FIRST_MISS: &str = "[steading] cache miss: the step has no stored result\n";
 
 /// The outcomes of a [`cached_job`] that succeeds.
 const SUCCESS: &str = "success success";

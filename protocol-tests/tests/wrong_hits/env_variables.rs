@@ -81,7 +81,7 @@ fn step_receives_a_per_run_variable_that_nothing_names() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
     let env = "env: {BUILD_SERIAL: '${{ github.run_number }}'}\njobs:";
-    let step = cached("name=BUILD_$(echo SERIAL); echo ${!name:+set} > out.txt");
+    let step = cached("name=BUI$(echo LD_SERIAL); echo ${!name:+set} > out.txt");
     let pipeline = pipeline(&step).replacen("jobs:", env, 1);
     for hits in [0, 1] {
         let ran = machine.run("cached", &pipeline);

@@ -7,7 +7,7 @@ use steading_protocol_tests::isolated_machine::{
 };
 use steading_protocol_tests::test_farm::Farm;
 
-use super::{DEFAULT_SCENARIO, as_a_user};
+use super::as_a_user;
 use crate::STEAD;
 
 /// Checks world-writable directories and System V shared memory. A root agent gives each slot its
@@ -72,23 +72,17 @@ fn earlier_steps_process_cannot_write_a_later_steps_command_files() {
     assert_eq!(ran.step_output, "none none\n", "{}", ran.log);
 }
 
-/// With `stead run --sudo`, a job with a cached step can run a setuid program, even in that step.
+/// Observing a step without root would disable setuid programs, which `stead run --sudo` allows.
 #[test]
-fn setuid_program_works_in_a_job_with_a_cached_step() {
+fn setuid_program_works_in_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
     machine.run_scenario(&CacheScenario {
         before: &format!(
-            "{user}; echo WITH=--sudo >> start
-             install -m 4755 /usr/bin/id /usr/local/bin/sudo; echo 'sudo -u' > src/install.sh"
+            "{user}; echo WITH=--sudo >> start; install -m 4755 /usr/bin/id /usr/local/bin/sudo"
         ),
-        steps: &format!("- run: sh install.sh | sed 's/^/= /'\n{}", cached("cat in.txt > out.txt")),
+        steps: &format!("- run: echo = $(sudo -u)\n{}", cached("sudo -u > out.txt")),
         between: "true",
-        then: Then::Hit,
-    });
-    machine.run_scenario(&CacheScenario {
-        steps: &cached("sudo -u > out.txt"),
-        then: Then::Unspecified,
-        ..DEFAULT_SCENARIO
+        then: Then::NeverCached,
     });
 }

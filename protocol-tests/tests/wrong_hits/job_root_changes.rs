@@ -87,7 +87,7 @@ fn cached_step_runs_in_the_disposable_root_of_a_farm_job() {
         cached("tool > out.txt")
     );
     let project = farm.project("web", &pipeline(&steps), &[("in.txt", "x")]);
-    for run in ["run-1", "run-2"] {
+    for (run, hits) in [("run-1", 0), ("run-2", 2)] {
         let (code, summary) = farm.submit(&project).finish();
         let log = farm.stead(&["logs", "--coordinator", &endpoint, run]).stdout;
         let log = String::from_utf8_lossy(&log);
@@ -97,6 +97,8 @@ fn cached_step_runs_in_the_disposable_root_of_a_farm_job() {
         }
         assert_eq!(code, Some(0), "{summary}{log}");
         assert_eq!(output, ["0", "hidden", "installed 600 123:456", "job"], "{log}");
-        assert_eq!(log.contains("tool > out.txt (cached)"), run == "run-2", "{log}");
+        // `sudo` runs its command outside the step, so only the other two steps are cached.
+        let summary: serde_json::Value = serde_json::from_str(&summary).expect("a summary");
+        assert_eq!(summary["cacheable"]["hit"], hits, "{log}");
     }
 }

@@ -143,6 +143,7 @@ fn source_selects_another_python_through_pyenv() {
 /// close that the agent might reuse the state that it recorded for the first step.
 fn twice(machine: &Machine, before: &str, script: &str, between: &str) {
     let step = cached(&format!("{script} > out.txt 2>&1 || echo none > out.txt"));
+    let step = step.replace("in.txt", ".python-version");
     machine.run_scenario(&CacheScenario {
         before,
         steps: &format!("{step}\n- run: {between}\n{step}"),

@@ -147,7 +147,13 @@ fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
             plain.step_output.lines().last().map_or(0, |last| last.matches("failure").count());
         let python =
             |step: &Step| (step.cache.is_none() || failed > 0) && step.script.contains("python3");
-        let may = if steps.iter().any(python) { steps.len() } else { failed };
+        // A time in the future is part of the key, and differs in every run.
+        let postdates = |step: &Step| step.script.contains("-d '+");
+        let may = if steps.iter().any(|step| python(step) || postdates(step)) {
+            steps.len()
+        } else {
+            failed
+        };
         if when == "again" && cached.executed > may as u64 {
             return Err(format!("{} steps were executed again\n{}", cached.executed, cached.log));
         }

@@ -243,8 +243,13 @@ fn file_is_mounted_over_a_tool() {
     }
 }
 
-/// `setarch` gives the agent a fake kernel version.
+/// `setarch` gives the agent a fake kernel version that is too old for the step cache.
 #[test]
-fn kernel_release_changes() {
-    check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::MayMiss);
+fn step_runs_uncached_on_an_old_kernel() {
+    check(
+        "true",
+        "uname -r > out.txt",
+        "echo 'AS=\"setarch --uname-2.6\"' > start",
+        Then::NeverCached,
+    );
 }

@@ -227,13 +227,13 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
 fn the_second_run_of_the_c_program_executes_no_cacheable_step() {
     let place = TestDir::example("c-program");
     let first = place.run(&["run", "--json"]).assert_exit(0).json();
-    assert_eq!(first["cacheable"], serde_json::json!({"hit": 0, "executed": 9}));
+    assert_eq!(first["cacheable"], serde_json::json!({"hit": 0, "executed": 10}));
     let second = place.run(&["run", "--json", "--artifacts", "out"]).assert_exit(0);
     let summary = second.json();
-    assert_eq!(summary["cacheable"], serde_json::json!({"hit": 9, "executed": 0}), "{second}");
+    assert_eq!(summary["cacheable"], serde_json::json!({"hit": 10, "executed": 0}), "{second}");
     // Both runs executed the same uncached steps, including the step whose `if` reads a cached
     // step's outputs.
-    assert_eq!(first["steps"]["executed"].as_u64().unwrap() - 9, summary["steps"]["executed"]);
+    assert_eq!(first["steps"]["executed"].as_u64().unwrap() - 10, summary["steps"]["executed"]);
     assert!(place.path().join("out/dist/ini.tar.gz").is_file());
     place.write("got/program/older", "");
     let got = place.run(&["artifacts", "get", "run-2", "program", "--dir", "got"]).assert_exit(0);

@@ -143,8 +143,8 @@ jobs:
     let said = place
         .run(&["run", "p.yml"])
         .assert_exit(1)
-        .assert_contains("a cached step can read only its `inputs`: [src]");
-    assert!(!said.out.contains("cache miss"), "{said}");
+        .assert_contains("the step looked for files that are not in `inputs`: `Makefile`");
+    assert!(!said.out.contains("Copy: cache miss"), "{said}");
     place.write("src/a.c", "two");
     let why = "step 2 Copy: cache miss: `src/a.c` changed";
     place.run(&["run", "p.yml"]).assert_exit(1).assert_contains(why);
@@ -214,7 +214,7 @@ jobs:
       - run: echo left $(find t ! -type d -printf '%P:%y\\n' | LC_ALL=C sort)
 ",
     );
-    for told in ["is a symlink to `real`", "1 cached"] {
+    for told in ["4 executed", "2 cached"] {
         let said = place.run(&["run", "p.yml", "-v"]).assert_exit(0);
         said.assert_contains(told)
             .assert_contains("| left a:f data.o:f data.py:l data.so:l p/data/x:f\n");

@@ -27,7 +27,7 @@ fn a_submitted_run_streams_its_logs_and_hands_its_artifacts_over() {
         .run(&["submit", "--wait", "--json", "--coordinator", &farm.endpoint, "--artifacts", "out"])
         .assert_exit(0)
         .assert_contains("Test | list: ok".trim_start_matches("Test | "));
-    assert_eq!(said.json()["cacheable"]["executed"], 9);
+    assert_eq!(said.json()["cacheable"]["executed"], 10);
     assert!(place.path().join("out/dist/ini.tar.gz").is_file());
     let again = place.run(&["submit", "--wait", "--json", "--coordinator", &farm.endpoint]);
     assert_eq!(again.assert_exit(0).json()["cacheable"]["executed"], 0);

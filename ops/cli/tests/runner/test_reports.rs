@@ -81,7 +81,8 @@ fn each_caller_has_its_own_test_split_and_cache_history() {
         format!("on: push\njobs:\n  one: {{{call}, with: {{os: a}}}}\n  two: {{{call}, name: Two, with: {{os: b}}, needs: one}}\n"),
     );
     let said = place.run(&["run", "-v"]).assert_exit(0).to_string();
-    assert!(!said.contains("cache miss"), "{said}");
+    let mut reasons = said.split("cache miss: ").skip(1);
+    assert!(reasons.all(|it| it.starts_with("the step has no stored result")), "{said}");
 }
 
 /// A job that splits four tests, and prints `ran DB:TEST` for each test of its shard.

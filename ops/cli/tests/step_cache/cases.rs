@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::{is_not_cached, run_with};
 use crate::support::{CommandOutput, TestDir};
 
-/// A job with three steps. It runs twice with `V=1`, and then once with `V=2`.
+/// A job with a cached step. The job runs twice with `V=1`, and then once with `V=2`.
 #[derive(Clone, Copy)]
 pub(super) struct Case {
     pub(super) name: &'static str,
@@ -83,8 +83,15 @@ fn project(cases: &[Case], is_cached: bool) -> TestDir {
         if is_cached {
             step["x-steading"] = json!({"cache": case.cache.parse::<Value>().unwrap()});
         }
-        let setup = json!({"name": "setup", "run": case.setup, "env": {"V": "${{ vars.V }}"}});
-        let steps = [setup, step, json!({"name": "check", "run": case.check})];
+        // `V` comes from a file, so that the setup step's definition is the same in every run.
+        let version = json!({"name": "version", "run": "echo ${{ vars.V }} > $RUNNER_TEMP/V"});
+        let setup = format!("V=$(cat $RUNNER_TEMP/V)\n{}", case.setup);
+        let steps = [
+            version,
+            json!({"name": "setup", "run": setup}),
+            step,
+            json!({"name": "check", "run": case.check}),
+        ];
         (case.name.to_owned(), json!({"runs-on": "host", "timeout-minutes": 2, "steps": steps}))
     };
     let place = TestDir::empty();

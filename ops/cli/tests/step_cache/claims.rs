@@ -5,32 +5,44 @@ use serde_json::json;
 use super::run_with;
 use crate::support::{CommandOutput, TestDir, job_visible_dir};
 
-/// The first job holds the claim and finishes alone. Each of the others finishes only when all of
-/// them have started.
+/// Each step finishes only when enough of the others have started.
 #[test]
 fn uncacheable_identical_steps_do_not_run_one_after_another() {
     const JOBS: usize = 20;
-    let shared = job_visible_dir();
-    let script = format!(
-        "echo ::add-mask::uncacheable; cd {}; echo >> started
-        mkdir first 2> /dev/null || until [ $(wc -l < started) = {JOBS} ]; do sleep 0.5; done",
-        shared.path().display()
-    );
-    run_matrix(JOBS, &script).assert_exit(0).assert_contains(&format!("steps: {JOBS} executed"));
+    let meet = |file: &str, jobs: usize| {
+        format!("echo >> {file}; until [ $(wc -l < {file}) -ge {jobs} ]; do sleep 0.5; done")
+    };
+    for script in [
+        // Opening a pipe releases the waiting jobs while the claim holder is still running.
+        format!(": <> pipe; {}", meet("started", JOBS)),
+        // A masked value is noticed after the step, so the first job finishes alone. A job that
+        // arrives after that may have to wait for a second claim holder.
+        format!(
+            "echo ::add-mask::hunter22; if mkdir first; then sleep 2; else {}; fi",
+            meet("started", JOBS / 2)
+        ),
+    ] {
+        let shared = job_visible_dir();
+        let enter = format!("cd {}", shared.path().display());
+        let setup = format!("{enter}; mkfifo pipe || true; {}", meet("ready", JOBS));
+        run_matrix(JOBS, &setup, &format!("{enter}; {script}"))
+            .assert_exit(0)
+            .assert_contains(&format!("steps: {} executed", 2 * JOBS));
+    }
 }
 
 #[test]
 fn cacheable_identical_steps_execute_once() {
-    run_matrix(4, "sleep 0.5; echo built > out").assert_exit(0).assert_contains("3 cached");
+    run_matrix(4, "true", "sleep 0.5; echo built > out").assert_exit(0).assert_contains("3 cached");
 }
 
-fn run_matrix(jobs: usize, script: &str) -> CommandOutput {
+fn run_matrix(jobs: usize, setup: &str, script: &str) -> CommandOutput {
     let place = TestDir::empty();
     let job = json!({
         "runs-on": "host",
         "timeout-minutes": 2,
         "strategy": {"matrix": {"leg": Vec::from_iter(0..jobs)}},
-        "steps": [{"run": script, "x-steading": {"cache": true}}],
+        "steps": [{"run": setup}, {"run": script, "x-steading": {"cache": true}}],
     });
     place.write("src/a.c", "");
     place.write("ci.yml", format!("on: push\njobs: {{a: {job}}}"));

@@ -22,6 +22,7 @@ jobs:
           echo ::add-mask::hunter2222
           mkdir ~/x; echo 'echo "it has ${#DEPLOY} letters"' > ~/x/tell.sh
       - name: pipe
+        continue-on-error: true
         run: rm $GITHUB_STEP_SUMMARY; mkfifo $GITHUB_STEP_SUMMARY
         x-steading: {cache: {inputs: [], outputs: []}}
       - name: deep
@@ -59,7 +60,9 @@ jobs:
             .assert_contains("a | it has 10 letters")
             .assert_contains("error: made.c:3: a bad thing");
         let said = said.assert_contains("error: another one");
-        for step in ["pipe", "deep", "stopped", "finds"] {
+        // This step fails without a cache too.
+        let said = said.assert_contains("with something other than a regular file");
+        for step in ["deep", "stopped", "finds"] {
             let line = said
                 .out
                 .lines()

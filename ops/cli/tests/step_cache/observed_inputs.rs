@@ -201,16 +201,15 @@ fn step_misses_if_its_definition_changes() {
     let place = TestDir::empty();
     place.write("src/d/a.c", "");
     for (step, cache, reason) in [
-        ("run: cat a.c", "true", None),
-        ("run: cat ./a.c", "true", Some("the script changed")),
-        ("run: cat ./a.c, shell: sh", "true", Some("shell")),
-        ("run: cat ./a.c, shell: sh, working-directory: d", "true", Some("working directory")),
-        ("run: cat ./a.c, shell: sh, working-directory: d", "{inputs: [d]}", Some("settings")),
+        ("run: cat a.c", "true", "no stored result"),
+        ("run: cat ./a.c", "true", "the script changed"),
+        ("run: cat ./a.c, shell: sh", "true", "shell"),
+        ("run: cat ./a.c, shell: sh, working-directory: d", "true", "working directory"),
+        ("run: cat ./a.c, shell: sh, working-directory: d", "{inputs: [d]}", "`cache` setting"),
     ] {
         write(&place, &format!("- {{name: Build, {step}, x-steading: {{cache: {cache}}}}}"));
         let output = run(&place).assert_exit(0).assert_contains("steps: 2 executed");
         let found = output.out.lines().find_map(|line| line.split_once("cache miss: "));
-        assert_eq!(found.is_some(), reason.is_some(), "{output}");
-        assert!(found.zip(reason).is_none_or(|((_, found), it)| found.contains(it)), "{output}");
+        assert!(found.is_some_and(|(_, found)| found.contains(reason)), "{output}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use super::cases::Expect::NotCached;
 use super::cases::{CASE, Case, check};
 use super::{run, write};
 use crate::support::TestDir;
@@ -15,7 +16,7 @@ done";
 /// [`SETUP`].
 const LIST: &str = r"for top in . ~ /tmp $RUNNER_TEMP; do (
     cd $top/t; find . -type f -printf '%p %m %n\n' -o -printf '%p %y %m %l\n' | sort; grep -r . | sort
-) done";
+) | xargs; done";
 
 /// Builds a case that runs a script in each directory of [`SETUP`].
 macro_rules! everywhere {
@@ -40,7 +41,14 @@ fn hit_repeats_changes_inside_and_outside_the_workspace() {
         everywhere!("rename", "mv dir moved; echo x > moved/sub/x; mv a b"),
         everywhere!("stage", "mkdir -p s/sub; echo x > s/sub/x; mv dir old; mv s dir; rm -r old"),
         everywhere!("swap", "mv a tmp; mv dir a; mv tmp dir"),
-        everywhere!("hard-link", "echo x > x; ln x dir/y; ln a also-a; echo more >> also-a"),
+        everywhere!("hard-link", "echo x > x; ln x dir/y; ln a also-a; echo more >> dir/y"),
+        Case {
+            name: "write-through-hard-link",
+            setup: "echo first > out",
+            step: "ln out other; echo more >> other",
+            expect: NotCached("`out`"),
+            ..CASE
+        },
         everywhere!("transient", "echo x > x; rm x; mkdir y; rmdir y"),
         everywhere!("through-link", "ln -s dir/sub link; echo x > link/x; rm link"),
         // A package manager fills a store in the home directory and links it into the workspace.

@@ -24,7 +24,7 @@ fn variable_is_in_the_key_unless_it_is_ignored() {
 
 #[test]
 fn per_run_variable_is_in_the_key_only_if_it_is_named() {
-    let computed = "n=REF; printenv GITHUB_${n}_NAME";
+    let computed = "n=HUB_REF; printenv GIT${n}_NAME";
     for (script, cache, printed) in [
         ("echo $GITHUB_REF_NAME", "true", "v2"),
         ("sh vendor/*/*", "true", "v2"),

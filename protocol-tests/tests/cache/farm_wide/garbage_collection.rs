@@ -86,10 +86,10 @@ fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
             garbage.exists(),
         ));
     }
-    // Five blobs are deleted: the garbage blob, and the cached step's script, input root, command
-    // and action. Those four are needed only to store the step's result, not to reuse it.
-    assert_eq!(deleted, [(0, true), (0, true), (5, true), (5, false), (0, false)]);
-    assert_eq!(files(&origin.join("cas")).len(), needed.len() - 4);
+    // Three blobs are deleted: the garbage blob, and the actions of the cached step's index and
+    // result. Those two are needed only to write the entries, not to read them.
+    assert_eq!(deleted, [(0, true), (0, true), (3, true), (3, false), (0, false)]);
+    assert_eq!(files(&origin.join("cas")).len(), needed.len() - 2);
     assert!(cluster.stead(&["logs", &lost]).contains("said-42"));
     assert_eq!(survey(&cluster, &["verify", "--content"])["missing"], 0);
     let second = agent("second");
@@ -121,8 +121,8 @@ fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
     age(&origin, 31);
     assert_eq!(
         survey(&cluster, &["gc", "--delete"])["results_old"],
-        2,
-        "the step's, and that of its last run"
+        3,
+        "the step's index, its result and its last execution"
     );
     age(&origin, 2);
     survey(&cluster, &["gc", "--delete"]);

@@ -50,26 +50,23 @@ fn builds_survive_damaged_stores_and_bad_entries_can_be_removed() {
     let told = forget.env("STEADING_PROJECT", "shop").output().expect("it runs").stdout;
     assert_eq!(String::from_utf8_lossy(&told), "0 entries removed from `shop`\n");
     for (words, want) in [
-        ("--steps", "1 entry would be removed"),
+        ("--steps", "2 entries would be removed"),
         ("--key npm/", "1 entry would be removed"),
         ("--tool nx --delete", "0 entries removed"),
         ("--key npm/2 --delete", "0 entries removed"),
         ("--key npm/ --delete", "1 entry removed"),
-        ("--steps --delete", "1 entry removed"),
+        ("--steps --delete", "2 entries removed"),
     ] {
         let told =
             cluster.stead(&Vec::from_iter(["cache", "forget"].into_iter().chain(words.split(' '))));
         assert!(told.starts_with(want), "{words}: {told}");
     }
     build(0, "has one and 4.");
-    assert!(cluster.stead(&["explain", "4"]).contains("cache miss: nothing changed"));
+    assert!(cluster.stead(&["logs", "4"]).contains("cache miss: the step has no stored result"));
 
     // If the cache cannot be written, the job continues instead of waiting for an operator.
     sh("rm -r origin/ac; touch origin/ac; printf new >web/input");
-    build(
-        0,
-        "`program`: not cached: cannot store the result: action cache request failed: cannot write",
-    );
+    build(0, "not cached: cannot store the result: action cache request failed: cannot write");
     assert!(!cluster.farm().log("a").contains("request to the coordinator failed; retrying"));
     assert!(cluster.stead(&["status"]).contains("the object store is rejecting writes"));
     sh("rm origin/ac");
@@ -94,8 +91,7 @@ fn cached_steps_obey_cache_mode_and_are_recognized_after_an_inserted_step() {
     let new = "{run: touch b, x-steading: {cache: {inputs: [], outputs: [b]}}}\n      - {run: cat";
     build(&PIPELINE.replace("{run: cat", new), "two");
     let told = cluster.stead(&["explain", "8"]);
-    let why = Vec::from_iter(told.split("cache miss: ").skip(1));
-    assert!(why.len() == 1 && why[0].starts_with("`input` changed"), "{told}");
+    assert!(told.contains("> program: cache miss: `input` changed"), "{told}");
 }
 
 #[test]
