@@ -8,6 +8,9 @@ use std::path::Path;
 pub trait Observer: Send + 'static {
     /// `thread` is the ID of the calling thread in the observer's PID namespace.
     fn observe(&mut self, thread: u32, access: Access<'_>) -> Verdict;
+
+    /// Called when the record first becomes incomplete. The paths of later events may be wrong.
+    fn missed(&mut self, _reason: &str) {}
 }
 
 /// Whether a system call may proceed.
@@ -22,11 +25,11 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access<'a> {
     File(Location<'a>, Operation),
-    /// With `exchange`, the two entries swap their places.
+
     Rename {
         from: Location<'a>,
         to: Location<'a>,
-        exchange: bool,
+        existing: Existing,
     },
     /// Creates a hard link.
     Link {
@@ -42,6 +45,17 @@ pub enum Access<'a> {
     Contact(Address<'a>),
     /// Signals a process, or opens an IPC object that other processes may share.
     OtherProcess,
+    /// Sleeps for at least a tenth of a second, or until a given time.
+    Sleep,
+}
+
+/// What a rename does if its destination exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    Replace,
+    Fail,
+    /// The two entries swap their places.
+    Exchange,
 }
 
 /// A path as the process sees it.
@@ -76,8 +90,10 @@ pub enum Operation {
     CreateSymlink,
     /// Removes a file or an empty directory.
     Remove,
-    /// Changes the mode, the owner or the extended attributes.
+    /// Changes the mode or the owner.
     SetAttributes,
+    ReadExtendedAttributes,
+    SetExtendedAttributes,
     SetTimes,
 }
 

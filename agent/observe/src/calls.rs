@@ -1,7 +1,8 @@
 //! The table of trapped system calls. The filter, the decoder and the restart rules all use it.
 
 use crate::Operation::{
-    self, Create, CreateSymlink, Execute, List, LookUp, Remove, SetAttributes, SetTimes, Stat,
+    self, Create, CreateSymlink, Execute, List, LookUp, ReadExtendedAttributes, Remove,
+    SetAttributes, SetExtendedAttributes, SetTimes, Stat,
 };
 
 /// The highest system call number that this table accounts for (`rseq_slice_yield`). All higher
@@ -52,6 +53,9 @@ pub(crate) enum Call {
     OtherProcess,
     /// Opens the System V object with the key in the first argument.
     IpcGet,
+    /// `clock_nanosleep`, which the C library uses for every sleep. Language runtimes call
+    /// `nanosleep` very often, so that is not trapped.
+    Sleep,
     RingSetup,
     RingEnter,
     Ptrace,
@@ -109,11 +113,11 @@ impl Call {
             libc::SYS_faccessat => Path(AT, LookUp),
             libc::SYS_faccessat2 => Path(AT.flags(3), LookUp),
             libc::SYS_readlinkat => Path(ENTRY_AT, LookUp),
-            libc::SYS_chdir | libc::SYS_statfs | libc::SYS_getxattr | libc::SYS_listxattr => {
-                Path(PATH, LookUp)
-            }
-            libc::SYS_lgetxattr | libc::SYS_llistxattr => Path(ENTRY, LookUp),
-            GETXATTRAT | LISTXATTRAT => Path(AT.flags(2), LookUp),
+            libc::SYS_chdir | libc::SYS_statfs => Path(PATH, LookUp),
+            libc::SYS_getxattr | libc::SYS_listxattr => Path(PATH, ReadExtendedAttributes),
+            libc::SYS_lgetxattr | libc::SYS_llistxattr => Path(ENTRY, ReadExtendedAttributes),
+            libc::SYS_fgetxattr | libc::SYS_flistxattr => Descriptor(ReadExtendedAttributes),
+            GETXATTRAT | LISTXATTRAT => Path(AT.flags(2), ReadExtendedAttributes),
             FILE_GETATTR => Path(AT.flags(4), LookUp),
             libc::SYS_inotify_add_watch => Path(Name::path(1), LookUp),
             libc::SYS_fanotify_mark => Path(Name::at(3), LookUp),
@@ -128,15 +132,14 @@ impl Call {
             libc::SYS_linkat => Self::Link { from: ENTRY_AT.flags(4), to: second_at },
             RENAMEAT => Self::Rename { from: ENTRY_AT, to: second_at, flags: None },
             libc::SYS_renameat2 => Self::Rename { from: ENTRY_AT, to: second_at, flags: Some(4) },
-            libc::SYS_fchmod | libc::SYS_fchown | libc::SYS_fsetxattr | libc::SYS_fremovexattr => {
-                Descriptor(SetAttributes)
-            }
+            libc::SYS_fchmod | libc::SYS_fchown => Descriptor(SetAttributes),
+            libc::SYS_fsetxattr | libc::SYS_fremovexattr => Descriptor(SetExtendedAttributes),
             libc::SYS_fchmodat => Path(AT, SetAttributes),
             FCHMODAT2 => Path(AT.flags(3), SetAttributes),
             libc::SYS_fchownat | FILE_SETATTR => Path(AT.flags(4), SetAttributes),
-            libc::SYS_setxattr | libc::SYS_removexattr => Path(PATH, SetAttributes),
-            libc::SYS_lsetxattr | libc::SYS_lremovexattr => Path(ENTRY, SetAttributes),
-            SETXATTRAT | REMOVEXATTRAT => Path(AT.flags(2), SetAttributes),
+            libc::SYS_setxattr | libc::SYS_removexattr => Path(PATH, SetExtendedAttributes),
+            libc::SYS_lsetxattr | libc::SYS_lremovexattr => Path(ENTRY, SetExtendedAttributes),
+            SETXATTRAT | REMOVEXATTRAT => Path(AT.flags(2), SetExtendedAttributes),
             libc::SYS_utimensat => Path(AT.flags(3), SetTimes),
 
             libc::SYS_bind => Self::Bind,
@@ -152,6 +155,7 @@ impl Call {
             | libc::SYS_mq_open
             | libc::SYS_mq_unlink => Self::OtherProcess,
             libc::SYS_shmget | libc::SYS_semget | libc::SYS_msgget => Self::IpcGet,
+            libc::SYS_clock_nanosleep => Self::Sleep,
             libc::SYS_io_uring_setup => Self::RingSetup,
             libc::SYS_io_uring_enter => Self::RingEnter,
             libc::SYS_ptrace => Self::Ptrace,

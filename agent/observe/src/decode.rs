@@ -4,7 +4,10 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use crate::calls::{Arguments, Call, Name};
 use crate::thread::{PathBuffer, Result, Thread, Unreported};
-use crate::{Access, Location, Operation, ring, socket};
+use crate::{Access, Existing, Location, Operation, ring, socket};
+
+/// Shorter sleeps are not reported.
+const SLEEP_NS_MIN: u64 = 100_000_000;
 
 /// Receives the events of one call.
 pub(crate) type Report<'a> = &'a mut dyn FnMut(Access<'_>);
@@ -46,7 +49,11 @@ impl Request {
             Call::Rename { from, to, flags } => Access::Rename {
                 from: self.locate(from, first)?,
                 to: self.locate(to, second)?,
-                exchange: flags.is_some_and(|at| arguments[at] as u32 & libc::RENAME_EXCHANGE != 0),
+                existing: match flags.map_or(0, |at| arguments[at] as u32) {
+                    libc::RENAME_EXCHANGE => Existing::Exchange,
+                    libc::RENAME_NOREPLACE => Existing::Fail,
+                    _ => Existing::Replace,
+                },
             },
             Call::Link { from, to } => match (self.locate(from, first), self.locate(to, second)?) {
                 (Ok(from), to) => Access::Link { from, to },
@@ -68,6 +75,10 @@ impl Request {
             Call::SendMessages => return socket::send(self, arguments[2] as u32, first, report),
             Call::IpcGet if arguments[0] as libc::key_t == libc::IPC_PRIVATE => return Ok(()),
             Call::IpcGet | Call::OtherProcess => Access::OtherProcess,
+            Call::Sleep => match thread.read_words(arguments[2])? {
+                [0, nanoseconds] if nanoseconds < SLEEP_NS_MIN => return Ok(()),
+                _ => Access::Sleep,
+            },
             Call::RingSetup => return ring::check_setup(self),
             Call::RingEnter => return ring::check_submission(self),
             Call::Ptrace => return Ok(()),

@@ -31,7 +31,7 @@ mod sys;
 mod thread;
 mod tracer;
 
-pub use access::{Access, Address, Location, Observer, Operation, Verdict};
+pub use access::{Access, Address, Existing, Location, Observer, Operation, Verdict};
 pub use handshake::Program;
 pub use launcher::{SUB_COMMAND, main};
 pub use session::{Finished, Session};

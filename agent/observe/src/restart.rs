@@ -2,7 +2,7 @@
 //!
 //! The registers look the same whether the call waited for the server or blocked in the kernel.
 //! Restarting is correct unless the call really blocks, because it is then as if the signal had
-//! arrived just before the call. Only opening a FIFO, connecting and sending can block.
+//! arrived just before the call. Only opening a FIFO, connecting, sending and sleeping can block.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileTypeExt as _;
@@ -42,6 +42,8 @@ pub(crate) fn was_withdrawn(
         Call::SendTo | Call::SendMessages => {
             may_wait(arguments[3]) && socket_blocks(&request, last_socket)
         }
+        // Only on x86-64 does a real sleep end with another error than a withdrawn call.
+        Call::Sleep => !cfg!(target_arch = "x86_64"),
         _ => false,
     };
     !blocks

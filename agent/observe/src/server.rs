@@ -88,9 +88,10 @@ pub(crate) fn serve<O: Observer>(
         };
         // If the response fails, the call does not run, so nothing is missed.
         if tracer.admit(&request, || respond(listener, id, verdict))
-            && let (Some(record), Some(gap)) = (record.as_mut(), gap)
+            && let (Some(record), Some(gap)) = (record.as_mut().filter(|it| it.gap.is_none()), gap)
         {
-            record.gap.get_or_insert_with(|| gap.to_owned());
+            record.observer.missed(gap);
+            record.gap = Some(gap.to_owned());
         }
     }
 }

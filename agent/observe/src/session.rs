@@ -1,7 +1,7 @@
 //! The observing side: accepts the launcher, and collects the result.
 
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -25,6 +25,9 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 /// this matters only if another process has connected instead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long to wait before accepting again if descriptors or memory have run out.
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+
 const NOT_CONNECTED: &str = "the step ended before it could be observed";
 
 /// The observation of one program and its descendants.
@@ -44,7 +47,7 @@ pub struct Finished<O> {
     pub observer: O,
     /// Why the record is incomplete, as a clause such as "the step mounted a file system".
     pub gap: Option<String>,
-    /// Why the launcher could not execute the program. The kind is `NotFound` if no candidate
+    /// Why the program was never executed. The kind is `NotFound` if no candidate
     /// exists.
     pub not_started: Option<io::Error>,
     /// The names of the observed processes that still run.
@@ -79,7 +82,7 @@ impl<O: Observer> Session<O> {
         thread::Builder::new().name("observe-calls".to_owned()).spawn({
             let (socket, record) = (Arc::clone(&socket), Arc::clone(&record));
             move || {
-                let Ok((stream, _)) = socket.accept() else { return };
+                let Some(stream) = accept(&socket) else { return };
                 let _ = shutdown(socket, Shutdown::Both);
                 let channel = Channel(stream);
                 let observed = handshake(&channel, program).map(Arc::new);
@@ -97,7 +100,10 @@ impl<O: Observer> Session<O> {
     pub fn finish(self) -> Finished<O> {
         self.stop_accepting();
         let launch = self.launch.lock().recv_timeout(HANDSHAKE_TIMEOUT).ok();
-        let not_started = launch.as_ref().and_then(|launch| launch.channel.pending_error());
+        let not_started = match &launch {
+            Some(launch) => launch.channel.pending_error(),
+            None => Some(io::Error::other(NOT_CONNECTED)),
+        };
         let (survivors, unobserved) = match launch.map(|launch| launch.observed) {
             Some(Ok(observed)) => (observed.survivors(), None),
             Some(Err(reason)) => (Vec::new(), Some(reason)),
@@ -174,5 +180,17 @@ fn attach(channel: &Channel) -> Result<Tracer, String> {
             Err("its process is a direct child of the agent".to_owned())
         }
         Some(_) => Tracer::attach(peer).map_err(|error| format!("cannot trace it: {error}")),
+    }
+}
+
+/// Returns `None` once the socket has been shut down. Giving up earlier would leave the launcher
+/// waiting forever.
+fn accept(socket: &UnixListener) -> Option<UnixStream> {
+    loop {
+        match socket.accept() {
+            Ok((stream, _)) => return Some(stream),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return None,
+            Err(_) => thread::sleep(ACCEPT_RETRY),
+        }
     }
 }

@@ -12,10 +12,10 @@ use steading_cas::{HoleSkippingReader, Store, StoreError};
 use steading_model::{Digest, DigestFunction};
 
 use super::comparison::{Comparison, Difference, unreadable};
-use super::history::{is_whole_second, now_ns, whole_second};
+use super::history::{SECOND_NS, is_whole_second, now_ns, whole_second};
 use super::inspector::Inspector;
 use super::job_files::{Stat, changed_meanwhile};
-use super::manifest::{Change, Entry, Extent, Manifest, PACKED_BYTES_MAX, Time};
+use super::manifest::{Change, Entry, Extent, Manifest, Owner, PACKED_BYTES_MAX, Time};
 use super::trace::{Observed, Usage, UsedPath};
 use super::{in_parallel, short};
 
@@ -53,13 +53,14 @@ pub(super) fn capture(
         let (path, stat) = (&difference.path, difference.after.stat());
         let entry = entry(inspector, difference, &mut names)?;
         if let (Entry::File(_), Some(stat)) = (&entry, stat) {
+            inspector.check_size(path, stat)?;
             outputs.push(Output { change: changes.len(), path, stat });
         }
         changes.push(Change {
             path: path.clone(),
             entry,
             mode: stat.map_or(0, |it| it.mode),
-            owner: stat.map(|it| it.owner).filter(|owner| *owner != inspector.files.user),
+            owner: owner(difference, inspector.files.user),
             time: clock.time(difference),
         });
     }
@@ -77,39 +78,49 @@ pub(super) fn capture(
     let manifest = Manifest {
         changes,
         blobs: blobs.iter().map(Digest::to_string).collect(),
+        rewritten: kept
+            .iter()
+            .filter(|it| clock.is_late_rewrite(it))
+            .map(|it| it.path.clone())
+            .collect(),
         temporary: comparison.temporary.clone(),
     };
     Ok((manifest, blobs))
 }
 
+/// Returns the owner that a hit has to set, if any.
+fn owner(difference: &Difference, user: (u32, u32)) -> Option<Owner> {
+    let original = difference.before.stat().filter(|_| difference.is_attributes_only);
+    let (uid, gid) = difference.after.stat()?.owner;
+    let owner = ((uid != user.0).then_some(uid), (gid != user.1).then_some(gid));
+    ((uid, gid) != original.map_or(user, |it| it.owner)).then_some(owner)
+}
+
 /// Describes what a path holds now. `names` has the first path of each file with several names.
 fn entry(
     inspector: &Inspector,
-    Difference { path, before, after, is_attributes_only, .. }: &Difference,
+    Difference { path, after, is_attributes_only, .. }: &Difference,
     names: &mut HashMap<(u64, u64), String>,
 ) -> io::Result<Entry> {
     let Some(stat) = after.stat() else { return Ok(Entry::Nothing) };
-    let refuse = |what| {
-        let path = inspector.places.display(path);
-        Err(io::Error::other(format!("the step wrote {path}, which {what}")))
-    };
-    let is_shared = |old: &Stat| old.inode == stat.inode && old.has_other_names;
+
     Ok(match stat.kind() {
         _ if *is_attributes_only => Entry::Same,
         FileType::Directory => Entry::Directory,
         FileType::Symlink => Entry::Symlink(inspector.files.read_link(path)?),
         FileType::Fifo | FileType::Socket => Entry::Special,
         FileType::RegularFile if !stat.has_other_names => Entry::File(Extent::default()),
-        FileType::RegularFile if before.stat().is_some_and(is_shared) => {
-            return refuse("has other hard links");
-        }
+
         FileType::RegularFile => {
             match names.entry((stat.device, stat.inode)).or_insert(path.clone()) {
                 first if first == path => Entry::File(Extent::default()),
                 first => Entry::HardLink(first.clone()),
             }
         }
-        _ => return refuse("is a device"),
+        _ => {
+            let path = inspector.places.display(path);
+            return Err(io::Error::other(format!("the step created the device {path}")));
+        }
     })
 }
 
@@ -191,17 +202,8 @@ fn store_pack(
 
 fn open(inspector: &Inspector, Output { path, stat, .. }: &Output<'_>) -> io::Result<File> {
     let (file, opened) = inspector.files.open(path)?.ok_or_else(|| unreadable(path))?;
-    if opened != **stat {
+    if !opened.has_contents_of(stat) {
         return Err(changed_meanwhile(path));
-    }
-    // The kernel sets security labels itself, and will do so again on a hit.
-    let mut names = [0; 256];
-    let length = rustix::fs::flistxattr(&file, &mut names).unwrap_or(0);
-    if names[..length].split(|it| *it == 0).any(|it| !matches!(it, b"" | b"security.selinux")) {
-        let path = inspector.places.display(path);
-        return Err(io::Error::other(format!(
-            "the step wrote {path}, which has extended attributes"
-        )));
     }
     Ok(file)
 }
@@ -233,6 +235,18 @@ impl<'a> Clock<'a> {
         }
         let order = BTreeSet::from_iter(times).into_iter().collect();
         Self { inspector, now_ns: now_ns(), order, inputs }
+    }
+
+    /// See [`Manifest::rewritten`].
+    fn is_late_rewrite(&self, difference: &Difference) -> bool {
+        let Some((old, new)) = difference.before.stat().zip(difference.after.stat()) else {
+            return false;
+        };
+        let writer = self.inspector.request.history.step_at(old.modified);
+        new.is_file()
+            && new.size == old.size
+            && (old.modified + SECOND_NS..=self.now_ns).contains(&new.modified)
+            && writer.is_some_and(|(_, step)| step.runs_processes)
     }
 
     fn time(&self, difference: &Difference) -> Time {

@@ -12,6 +12,7 @@ use steading_proto::v1::resolve_claim_request::{Abandoned, Resolution};
 use steading_proto::v1::step_progress::Status;
 use steading_proto::v1::{ClaimActionRequest, Lease, ResolveClaimRequest};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::OUTAGE_WAIT;
 use crate::cluster::client::CoordinatorClient;
@@ -72,15 +73,31 @@ impl Claims {
         }
     }
 
-    /// Like [`Self::claim`], but shows the step as waiting in the meantime.
-    pub(super) async fn claim_visibly(&self, scope: &str, key: Digest) -> Answer {
-        let mut claim = Box::pin(self.claim(scope, key));
+    /// Like [`Self::claim`], but shows the step as waiting in the meantime. Returns `None` if the
+    /// step is cancelled.
+    pub(super) async fn claim_for_step(
+        &self,
+        scope: &str,
+        key: Digest,
+        cancel: &CancellationToken,
+    ) -> Option<Answer> {
+        let (claims, scope) = (self.clone(), scope.to_owned());
+        let mut claim = Box::pin(async move { claims.claim(&scope, key).await });
         if let Ok(answer) = tokio::time::timeout(WAITING_AFTER, &mut claim).await {
-            return answer;
+            return Some(answer);
         }
         self.waits.send_replace(Some(Status::Waiting));
-        let answer = claim.await;
+        let answer = cancel.run_until_cancelled(&mut claim).await;
         self.waits.send_replace(None);
+        if answer.is_none() {
+            // The job keeps its place in the queue, so pass the claim on if it arrives. This task
+            // ends with the job's lease at the latest.
+            tokio::spawn(async move {
+                if let Answer::Granted(claim) = claim.await {
+                    claim.abandoned().await;
+                }
+            });
+        }
         answer
     }
 }

@@ -4,12 +4,13 @@
 use std::collections::HashMap;
 use std::io;
 
+use rustix::fs::FileType;
 use steading_cas::HoleSkippingReader;
 
 use super::digest_memo::Contents;
 use super::in_parallel;
 use super::inspector::Inspector;
-use super::job_files::{State, changed_meanwhile, join};
+use super::job_files::{Stat, State, changed_meanwhile, join};
 use super::path_tree::{Node, NodeId, PathTree, ROOT};
 use super::selection::Selection;
 use super::trace::{Observed, Usage, UsedPath};
@@ -25,6 +26,10 @@ pub(super) struct Comparison {
     pub(super) link_sources: HashMap<(u64, u64), String>,
     /// The first path that a process outside the step has changed.
     pub(super) interference: Option<String>,
+    /// The first path whose extended attributes the step has changed.
+    pub(super) new_attributes: Option<String>,
+    /// The files that the step wrote and then read, and that have not been scanned yet.
+    pub(super) unscanned: Vec<String>,
     /// The paths that the step depends on, with their nodes and their current state.
     inputs: Vec<(String, NodeId, State)>,
 }
@@ -67,6 +72,12 @@ impl Comparison {
         Ok(walk.comparison)
     }
 
+    /// Whether the step has read a file in the workspace.
+    pub(super) fn reads_workspace(&self, inspector: &Inspector, tree: &PathTree) -> bool {
+        let mut read = self.inputs.iter().filter(|(_, id, _)| tree.nodes[*id].usage == Usage::Read);
+        read.any(|(path, ..)| inspector.places.in_workspace(path).is_some())
+    }
+
     /// Returns the paths that the step depends on, with their state from before the step.
     pub(super) fn inputs(
         &self,
@@ -86,9 +97,11 @@ impl Comparison {
                 usage: node.usage,
                 is_listed: listing.is_some(),
                 is_written: node.is_written && node.usage != Usage::LookUp,
+                uses_attributes: node.attributes.is_some(),
             };
             let target = node.target.as_deref().map(str::to_owned);
-            Ok((used, Observed { state: node.before, target, contents, listing }))
+            let attributes = node.attributes.as_deref().copied().flatten();
+            Ok((used, Observed { state: node.before, target, contents, listing, attributes }))
         };
         Ok(in_parallel(&self.inputs, input)?.into_iter().unzip())
     }
@@ -109,6 +122,14 @@ impl Walk<'_> {
         let is_replaced = in_replaced || node.is_replaced && (node.is_complete || !before.is_dir());
         if !self.is_undisturbed(id, path, &after, is_written)? {
             self.comparison.interference.get_or_insert_with(|| path.to_owned());
+        }
+        self.comparison.unscanned.extend(node.is_unscanned.then(|| path.to_owned()));
+        if node.has_new_attributes || is_replaced && after.stat().is_some() {
+            let original =
+                node.attributes.as_deref().copied().flatten().filter(|_| !node.is_overwritten);
+            if self.inspector.files.extended_attributes(path) != original {
+                self.comparison.new_attributes.get_or_insert_with(|| path.to_owned());
+            }
         }
         if is_written && before == State::Absent && after == State::Absent && !node.is_implied {
             self.comparison.temporary.push(path.to_owned());
@@ -201,7 +222,12 @@ impl Walk<'_> {
                 (is_used && old != new, true)
             }
             (State::Present(old), State::Present(new)) => {
-                let is_intact = old == new || new.has_contents_of(old) && !node.is_overwritten;
+                // Writing to a terminal updates its time.
+                let is_device = new.kind() == FileType::CharacterDevice && old.mode == new.mode;
+                let is_written = is_written && !is_device;
+                let modified = if node.has_new_times { old.modified } else { new.modified };
+                let is_intact = old == new
+                    || Stat { modified, ..*new }.has_contents_of(old) && !node.is_overwritten;
                 if is_intact && new.has_other_names && node.usage == Usage::Read {
                     self.comparison.link_sources.insert((new.device, new.inode), path.to_owned());
                 }

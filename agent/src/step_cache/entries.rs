@@ -4,13 +4,14 @@
 //! | --- | --- | --- |
 //! | Index | The weak key | The latest traces, at most one for each path set |
 //! | Result | The strong key | A [`StepResult`](super::stored_result::StepResult) |
-//! | Last execution | The step's name | The parts of its weak key, to explain a miss |
+//! | Last execution | The step's name | A [`LastExecution`] |
 
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use serde::{Deserialize, Serialize};
 use steading_cas::client::actions::{Actions, ActionsError};
 use steading_cas::{ActionEntry, Blobs, BlobsError};
 use steading_model::Digest;
@@ -23,7 +24,7 @@ use super::{OUTAGE_WAIT, cannot_store, digest, to_json};
 use crate::util::backoff::retry_transient;
 
 /// Maximum number of traces in an index. A miss evaluates all of them.
-const TRACES_MAX: usize = 8;
+const TRACES_MAX: usize = 16;
 
 /// How long a job waits for the entry of a last execution.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(3);
@@ -39,6 +40,21 @@ pub(super) struct Entries {
     pub(super) has_network: bool,
     /// The scope and the key of the step's last execution.
     pub(super) last_execution: Option<(String, Digest)>,
+}
+
+/// How up to date a lookup has to be.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Freshness {
+    /// A coordinator may answer with an entry that it read a few seconds ago.
+    Recent,
+    Current,
+}
+
+/// What is remembered about the last execution of a step in its job.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LastExecution {
+    pub(super) parts: Parts,
+    pub(super) is_stored: bool,
 }
 
 /// A result and its trace, ready to be published.
@@ -58,15 +74,27 @@ impl Entries {
     }
 
     /// Returns the digests of the traces in `scope`, the latest first.
-    pub(super) async fn traces(&self, scope: &str) -> Vec<Digest> {
-        let files = self.get(scope, b"").await.map(|entry| entry.result.output_files);
-        files.iter().flatten().filter_map(|file| stored_result::digest(&file.digest)).collect()
+    pub(super) async fn traces(&self, scope: &str, freshness: Freshness) -> Vec<Digest> {
+        let files = self.index(scope, freshness).await;
+        files.iter().filter_map(|file| stored_result::digest(&file.digest)).collect()
     }
 
     /// Looks up an entry. An error counts as a miss.
-    pub(super) async fn get(&self, scope: &str, detail: &[u8]) -> Option<ActionEntry> {
+    pub(super) async fn get(
+        &self,
+        scope: &str,
+        detail: &[u8],
+        freshness: Freshness,
+    ) -> Option<ActionEntry> {
         let key = self.key(detail);
-        let get = || self.actions.get_action_result(scope, &key);
+        let get = || async {
+            match freshness {
+                Freshness::Recent => self.actions.get_action_result(scope, &key).await,
+                Freshness::Current => {
+                    Ok(self.actions.find_results(scope, vec![key]).await?.pop().map(|it| it.1))
+                }
+            }
+        };
         let entry = retry_transient(OUTAGE_WAIT, ActionsError::is_transient, get).await;
         entry.inspect_err(|error| tracing::warn!(%key, %error, "step cache lookup failed")).ok()?
     }
@@ -97,8 +125,7 @@ impl Entries {
         Box::pin(self.write(scope, snapshot.as_bytes(), async { result.message })).await?;
         let index = async {
             let name = path_set.to_hex();
-            let earlier =
-                self.get(scope, b"").await.into_iter().flat_map(|it| it.result.output_files);
+            let earlier = self.index(scope, Freshness::Current).await.into_iter();
             let files = [output_file(&name, &trace)].into_iter();
             let files = files.chain(earlier.filter(|file| file.path != *name)).take(TRACES_MAX);
             reapi::ActionResult { output_files: files.collect(), ..<_>::default() }
@@ -106,19 +133,26 @@ impl Entries {
         Box::pin(self.write(scope, b"", index)).await
     }
 
-    /// Returns the parts of the weak key with which the step was last stored.
-    pub(super) async fn last_parts(&self) -> Option<Parts> {
+    pub(super) async fn last_execution(&self) -> Option<LastExecution> {
         let (scope, key) = self.last_execution.as_ref()?;
         let entry =
             tokio::time::timeout(EXPLANATION_WAIT, self.actions.get_action_result(scope, key));
         serde_json::from_slice(&entry.await.ok()?.ok()??.result.stdout_raw).ok()
     }
 
-    pub(super) async fn set_last_parts(&self) {
+    pub(super) async fn set_last_execution(&self, is_stored: bool) {
         let Some((scope, key)) = &self.last_execution else { return };
-        let entry = reapi::ActionResult { stdout_raw: to_json(&self.key.parts), ..<_>::default() };
+        let entry = reapi::ActionResult {
+            stdout_raw: to_json(&LastExecution { parts: self.key.parts.clone(), is_stored }),
+            ..<_>::default()
+        };
         let update = self.actions.update_action_result(scope, key, entry);
         let _ = tokio::time::timeout(EXPLANATION_WAIT, Box::pin(update)).await;
+    }
+
+    async fn index(&self, scope: &str, freshness: Freshness) -> Vec<reapi::OutputFile> {
+        let entry = Box::pin(self.get(scope, b"", freshness)).await;
+        entry.map(|entry| entry.result.output_files).unwrap_or_default()
     }
 
     /// Writes an entry. No other job writes it between the evaluation of `value` and the write.

@@ -3,7 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::ffi::OsStrExt as _;
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 
 use steading_base::if_exists;
 use steading_cas::Store;
-use steading_cas::fs::name_encoding::to_os_name;
+
 use steading_model::DigestFunction;
 use steading_observe::{Finished, Program, Session};
 use tokio_util::sync::CancellationToken;
 
 use super::capture::capture;
-use super::comparison::Comparison;
+use super::comparison::{Comparison, Difference};
+use super::eligibility::{check_execution, check_inputs};
 use super::entries::Publication;
 use super::inspector::Inspector;
 use super::recorder::Recorder;
 use super::selection::Selection;
-use super::stored_result::{StepResult, command_files};
-use super::tee::LOG_BYTES_MAX;
+use super::stored_result::StepResult;
 use super::trace::{PathSet, Trace};
-use super::{Ended, Uncacheable, cannot_store, to_json, variables};
+use super::{Ended, Uncacheable, cannot_store, in_parallel, to_json};
 use crate::exec::spawn::{THIS_PROGRAM, candidates};
 use crate::mask::SecretScanner;
 use crate::process::Command;
@@ -36,6 +36,11 @@ const SOCKET: &str = "observer.sock";
 
 /// Maximum length of a Unix socket's path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
+
+/// A failed step's changes are shared with waiting jobs only up to this many bytes. Each changed
+/// path counts as [`ENTRY_BYTES`] more.
+const SHARED_FAILURE_BYTES_MAX: u64 = 16 << 20;
+const ENTRY_BYTES: u64 = 4 << 10;
 
 /// An execution that is being observed.
 pub(super) struct Execution {
@@ -120,71 +125,54 @@ impl Execution {
 }
 
 impl Record {
+    /// Whether the step's changes are small enough to share with waiting jobs although it failed.
+    pub(super) fn is_small(&self) -> bool {
+        let size = |it: &Difference| it.after.stat().map_or(0, |stat| stat.size) + ENTRY_BYTES;
+        let bytes = |it: &Comparison| it.differences.iter().map(size).sum::<u64>();
+        self.comparison.as_ref().is_ok_and(|it| bytes(it) <= SHARED_FAILURE_BYTES_MAX)
+    }
+
     /// Writes the result and its trace to the local store. This blocks.
     pub(super) fn save(
         self,
         store: &Store,
         agent: &str,
-        Ended { exit, log, effects }: Ended,
+        ended: Ended,
     ) -> Result<(StepResult, Publication), Uncacheable> {
         let Self { inspector, recorder, comparison, scanner, took, .. } = self;
-        let Recorder { tree, closed, sees_processes, problem, .. } = recorder;
-        let (request, places) = (&inspector.request, &inspector.places);
-        let refuse = |reason: &str| Err(Uncacheable(reason.to_owned()));
-        let comparison = problem.map_or(comparison, Err)?;
-        let Some(log) = log else {
-            return refuse(&format!("the step's log exceeds {} MiB", LOG_BYTES_MAX >> 20));
-        };
-        if let Some(path) = &comparison.interference {
-            let path = places.display(path);
-            return refuse(&format!("another process changed {path} while the step ran"));
-        } else if exit.out_of_memory.is_some() || exit.out_of_processes.is_some() {
-            return refuse("the step ran out of memory or processes");
-        } else if sees_processes && !request.is_alone {
-            return refuse(
-                "the step may interact with a process that an earlier step left running",
-            );
-        } else if let Some(endpoint) = closed.iter().find(|it| !request.sockets.is_closed(it)) {
-            return refuse(&format!("another process listens on {endpoint}"));
-        } else if !scanner.shares_results_with(&request.secrets.search()) {
-            return refuse("the step masked a value with `add-mask`");
-        } else if command_files(&effects)
-            .into_iter()
-            .chain([&log[..]])
-            .any(|it| scanner.finds_in(it))
-        {
-            return refuse("the step's log or outputs contain a secret");
-        }
+        let comparison = recorder.problem.clone().map_or(comparison, Err)?;
+        check_execution(&inspector, &recorder, &comparison, &ended, &scanner)?;
+        let Recorder { tree, closed, sees_processes, has_slept, is_online, mentions, .. } =
+            recorder;
 
         let (paths, observed) = comparison.inputs(&inspector, &tree)?;
         drop(tree);
         inspector.memo.save();
-        let mut names = paths.iter().map(|it| &it.path).chain(&comparison.temporary);
-        if names.any(|path| scanner.finds_in(to_os_name(path).as_bytes())) {
-            return refuse("the step used a path that contains a secret");
-        }
-        let mentions =
-            observed.iter().filter_map(|it| it.contents).fold(0, |all, it| all | it.mentions);
-        let mut variables = Vec::new();
-        for (name, value) in inspector.variables.mentioned(mentions) {
-            if request.holds_secret(value) {
-                return Err(variables::holds_secret(name));
-            }
-            variables.push(name.clone());
-        }
-        let (manifest, contents) = capture(&inspector, store, &comparison, (&paths, &observed))?;
+        let read = observed.iter().filter_map(|it| Some(it.contents?.mentions));
+        let produced = in_parallel(&comparison.unscanned, |path| Ok(inspector.mentions(path)))?;
+        let mentions = read.chain(produced).fold(mentions, |all, bits| all | bits);
+        let variables = inspector.variables.mentioned(mentions).map(|(name, _)| name.clone());
+        let set = PathSet {
+            paths,
+            variables: variables.collect(),
+            closed: closed.into_iter().collect(),
+            sees_processes: sees_processes || has_slept,
+        };
+        check_inputs(&inspector, &set, &observed, &comparison.temporary, is_online)?;
+        let (manifest, contents) =
+            capture(&inspector, store, &comparison, (&set.paths, &observed))?;
         drop(comparison);
 
-        let set =
-            PathSet { paths, variables, closed: closed.into_iter().collect(), sees_processes };
         let (snapshot, path_set) = (set.snapshot(&inspector, &observed)?, set.id());
         drop(observed);
         let trace = to_json(&Trace { set, summaries: snapshot.summaries });
         let trace = store.put(DigestFunction::Blake3, &trace).map_err(|it| cannot_store(&it))?;
-        let exit_code = exit.code.unwrap_or_default();
-        let result = StepResult { exit_code, log: log.into(), effects, manifest };
+        let Ended { exit, log, effects } = ended;
+        let (exit_code, log) = (exit.code.unwrap_or_default(), log.unwrap_or_default().into());
+        let result = StepResult { exit_code, log, effects, manifest };
         let saved = result.save(store, &contents, (agent, took))?;
-        request.history.stored.add(scanner, [&contents[..], &saved.blobs, &[trace]].concat());
+        let blobs = [&contents[..], &saved.blobs, &[trace]].concat();
+        inspector.request.history.stored.add(scanner, blobs);
         Ok((result, Publication { result: saved, snapshot: snapshot.hash, path_set, trace }))
     }
 }

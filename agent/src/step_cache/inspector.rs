@@ -3,8 +3,11 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
+use nix::libc::O_PATH;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use parking_lot::Mutex;
 use rustix::fs::FileType;
@@ -16,6 +19,9 @@ use super::job_files::{JobFiles, Stat, changed_meanwhile, join};
 use super::places::Places;
 use super::variables::Variables;
 use super::{Request, Uncacheable};
+
+/// Maximum size of an input or output file, in bytes.
+const FILE_BYTES_MAX: u64 = 16 << 30;
 
 /// Files are read in pieces of this many bytes.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -56,26 +62,45 @@ impl Inspector {
         }
         let Some((mut file, opened)) = self.files.open(path)? else { return Ok(None) };
         let file_system = known.unwrap_or_else(|| {
-            let fingerprint = trusted_file_system(&file);
+            let fingerprint = trusted_file_system(&file, path);
             self.file_systems.lock().insert(stat.device, fingerprint);
             fingerprint
         });
         if let Some(contents) = file_system.and_then(|it| self.remembered(path, stat, it)) {
             return Ok(Some(contents));
         }
+        self.check_size(path, &opened)?;
         let contents = self.read(&mut file, stat.size)?;
-        if opened != *stat || Stat::from(&rustix::fs::fstat(&file)?) != *stat {
+        if !opened.has_contents_of(stat) || Stat::from(&rustix::fs::fstat(&file)?) != opened {
             return Err(changed_meanwhile(path));
         }
         // A later change must be certain to alter the file's time. Whole seconds indicate a coarse
         // clock or an image with fixed times.
         let history = &self.request.history;
-        let is_settled = stat.changed < history.step_start_ns() && !is_whole_second(stat.changed);
+        let is_settled =
+            opened.changed < history.step_start_ns() && !is_whole_second(opened.changed);
         if let Some(file_system) = file_system.filter(|it| is_settled || *it != 0) {
-            let key = memo_key(&self.memo_salts[0], path, stat, file_system);
+            let key = memo_key(&self.memo_salts[0], path, &opened, file_system);
             self.memo.insert(key, contents, stat.changed < history.job_start_ns());
         }
         Ok(Some(contents))
+    }
+
+    /// Returns the per-run variables that a file names, if the file can be read.
+    pub(super) fn mentions(&self, path: &str) -> u64 {
+        let opened = self.files.open(path).ok().flatten().filter(|it| it.1.size <= FILE_BYTES_MAX);
+        opened
+            .and_then(|(mut file, stat)| self.read(&mut file, stat.size).ok())
+            .map_or(0, |it| it.mentions)
+    }
+
+    /// Fails for a file that is too large to hash or store.
+    pub(super) fn check_size(&self, path: &str, stat: &Stat) -> io::Result<()> {
+        if stat.size <= FILE_BYTES_MAX {
+            return Ok(());
+        }
+        let path = self.places.display(path);
+        Err(io::Error::other(format!("{path} is larger than {} GiB", FILE_BYTES_MAX >> 30)))
     }
 
     /// Hashes the names and types of a directory's entries, which must be in order.
@@ -110,11 +135,18 @@ impl Inspector {
     }
 }
 
-/// Each job has new overlays, but they show the inodes and times of the same lower layers. The
-/// memo's keys therefore contain neither an overlay's mount nor the device number.
-fn trusted_file_system(file: &File) -> Option<u64> {
-    let is_overlay = fstatfs(file).ok()?.filesystem_type() == OVERLAYFS_SUPER_MAGIC;
-    if is_overlay { Some(0) } else { file_system_fingerprint(file) }
+/// Each job has new overlays, but they show the inodes and times of the same files of the host. For
+/// an overlay, the host's file system at the same path therefore decides, and the memo's keys
+/// contain no device number.
+fn trusted_file_system(file: &File, path: &str) -> Option<u64> {
+    let is_overlay =
+        |file: &File| fstatfs(file).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC);
+    if !is_overlay(file) {
+        return file_system_fingerprint(file);
+    }
+    let open = |path| File::options().read(true).custom_flags(O_PATH).open(path).ok();
+    let on_host = Path::new(path).ancestors().find_map(open)?;
+    if is_overlay(&on_host) { Some(0) } else { file_system_fingerprint(&on_host) }
 }
 
 fn memo_key(salt: &blake3::Hash, path: &str, stat: &Stat, file_system: u64) -> digest_memo::Key {

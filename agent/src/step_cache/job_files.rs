@@ -27,6 +27,9 @@ use super::history::SECOND_NS;
 use crate::exec::workspace::Workspace;
 use crate::util::clock::nanoseconds;
 
+/// Linux's limit on the value of an extended attribute, in bytes.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
 /// A job's root directory and user.
 #[derive(Debug)]
 pub(super) struct JobFiles {
@@ -81,10 +84,12 @@ impl JobFiles {
 
     pub(super) fn state(&self, path: &str) -> io::Result<State> {
         let flags = AtFlags::SYMLINK_NOFOLLOW;
-        match self.as_job(|| rustix::fs::statat(&self.root, relative(path), flags)) {
+        let (parent, name) = split(path);
+        let stat = || rustix::fs::statat(self.open_dir(parent)?, relative(name), flags);
+        match self.as_job(stat) {
             Ok(stat) => Ok(State::Present(Stat::from(&stat))),
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(State::Absent),
-            Err(Errno::NAMETOOLONG) if split(path).1.len() > NAME_BYTES_MAX => Ok(State::Absent),
+            Err(Errno::NAMETOOLONG) if name.len() > NAME_BYTES_MAX => Ok(State::Absent),
             Err(Errno::ACCESS) => Ok(State::Denied),
             Err(errno) => Err(failed(path, errno)),
         }
@@ -130,6 +135,26 @@ impl JobFiles {
         }
         entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Ok(Some(entries))
+    }
+
+    /// Hashes an entry's extended attributes. Security labels are left out, because the kernel sets
+    /// them. Returns `None` if there are no others.
+    pub(super) fn extended_attributes(&self, path: &str) -> Option<blake3::Hash> {
+        self.as_job(|| {
+            let file = self.open_with(path, OFlags::PATH, Mode::empty()).ok()?;
+            let path = descriptor_path(&file);
+            let mut names = vec![0; rustix::fs::listxattr(&path, &mut [0_u8; 0]).ok()?];
+            let length = rustix::fs::listxattr(&path, &mut names[..]).ok()?;
+            let names = names[..length].split(|byte| *byte == 0);
+            let mut hasher = None;
+            for name in names.filter(|name| !matches!(*name, b"" | b"security.selinux")) {
+                let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
+                let length = rustix::fs::getxattr(&path, name, &mut value[..]).unwrap_or(0);
+                let hasher = hasher.get_or_insert_with(blake3::Hasher::new);
+                hasher.update(name).update(blake3::hash(&value[..length]).as_bytes());
+            }
+            hasher.map(|hasher| hasher.finalize())
+        })
     }
 
     /// Creates a new file, and calls `fill` with the job's permissions.

@@ -11,9 +11,11 @@ use steading_cas::{BlobsError, Store};
 use steading_model::{Digest, DigestFunction, RunId};
 use steading_proto::reapi;
 use steading_workflow::job::CacheHitInfo;
+use tokio_util::sync::CancellationToken;
 
 use super::OUTAGE_WAIT;
-use super::entries::Entries;
+use super::entries::{Entries, Freshness};
+use super::history::{SECOND_NS, now_ns};
 use super::inspector::Inspector;
 use super::job_files::State;
 use super::restore::restore;
@@ -60,16 +62,17 @@ impl Lookup {
     }
 
     /// Tries the traces of each scope in turn.
-    pub(super) async fn find(&mut self) -> Option<Found> {
+    pub(super) async fn find(&mut self, freshness: Freshness) -> Option<Found> {
         let inspector = Arc::clone(&self.inspector);
         let request = &inspector.request;
         self.latest = None;
         for scope in request.scopes.all().filter(|_| request.scopes.reads()) {
-            for trace in self.entries.traces(scope).await {
+            for trace in self.entries.traces(scope, freshness).await {
                 let Some(evaluation) = self.evaluate(trace).await else { continue };
                 let snapshot = evaluation.snapshot;
                 self.latest.get_or_insert(evaluation);
-                let Some(entry) = self.entries.get(scope, snapshot.as_bytes()).await else {
+                let Some(entry) = self.entries.get(scope, snapshot.as_bytes(), freshness).await
+                else {
                     continue;
                 };
                 let max_age = request.spec.network_max_age_s.map(Duration::from_secs);
@@ -106,11 +109,15 @@ impl Lookup {
     }
 
     /// Applies the result's changes to the job's files. If that fails, nothing has changed.
-    pub(super) async fn apply(&mut self, found: Found) -> Option<Found> {
+    pub(super) async fn apply(
+        &mut self,
+        found: Found,
+        cancel: &CancellationToken,
+    ) -> Option<Found> {
         let blobs = &self.entries.blobs;
         let fetch = || blobs.fetch_tree(&found.tree);
-        let fetched =
-            Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, fetch)).await;
+        let fetched = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, fetch));
+        let fetched = cancel.run_until_cancelled(fetched).await?;
         let (inspector, store) = (Arc::clone(&self.inspector), blobs.local()?.clone());
         let applied = match &fetched {
             Ok(_) => {
@@ -162,6 +169,11 @@ fn apply(inspector: &Inspector, store: &Store, result: &StepResult) -> io::Resul
         if inspector.files.state(path)? != State::Absent {
             return Err(io::Error::other(format!("{} was added", inspector.places.display(path))));
         }
+    }
+    let rewritten = manifest.rewritten.iter().filter_map(|path| inspector.files.state(path).ok());
+    if let Some(latest_ns) = rewritten.filter_map(|state| Some(state.stat()?.modified)).max() {
+        let wait_ns = (latest_ns + SECOND_NS - now_ns()).clamp(0, SECOND_NS);
+        std::thread::sleep(Duration::from_nanos(wait_ns as u64));
     }
     restore(&inspector.files, &manifest.changes, |index| {
         let digest = manifest.blobs.get(index).and_then(|text| text.parse().ok());

@@ -14,6 +14,9 @@ pub(super) struct Manifest {
     pub(super) changes: Vec<Change>,
     /// The digests of the blobs that hold the files' contents.
     pub(super) blobs: Vec<String>,
+    /// Files that the step rewrote with the same size, at least a second after an earlier step had
+    /// written them. Tools that compare whole seconds see the change only if a hit keeps that gap.
+    pub(super) rewritten: Vec<String>,
     /// Paths that the step created and removed again. A hit requires them to be absent.
     pub(super) temporary: Vec<String>,
 }
@@ -24,11 +27,14 @@ pub(super) struct Change {
     pub(super) entry: Entry,
     /// The file type and the permission bits.
     pub(super) mode: u32,
-    /// The UID and GID, unless they are the job's.
+    /// The new owner, if the step has set one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) owner: Option<(u32, u32)>,
+    pub(super) owner: Option<Owner>,
     pub(super) time: Time,
 }
+
+/// A UID and a GID. `None` stands for the job's own, which differs between slots.
+pub(super) type Owner = (Option<u32>, Option<u32>);
 
 /// What a path holds after the step.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,10 +10,11 @@
 //! | `step` | The sequence of lookup, claim, execution and publication |
 //! | `weak_key`, `variables`, `trace`, `history`, `system_tables` | What is in the keys |
 //! | `execution`, `recorder`, `path_tree`, `contacts`, `interpreter`, `tee` | Recording |
-//! | `comparison`, `capture`, `manifest`, `stored_result` | From a record to a result |
+//! | `comparison`, `eligibility`, `capture`, `manifest`, `stored_result` | From a record to a result |
 //! | `lookup`, `restore` | Hits |
 //! | `entries`, `scopes`, `claims`, `uploads`, `stored_blobs` | Storage |
-//! | `inspector`, `job_files`, `places`, `digest_memo`, `selection` | Access to the job's files |
+//! | `inspector`, `job_files`, `places`, `digest_memo` | Access to the job's files |
+//! | `selection`, `declarations` | The settings `inputs`, `outputs` and `strict` |
 //!
 //! # Design
 //!
@@ -28,7 +29,9 @@ mod capture;
 mod claims;
 mod comparison;
 mod contacts;
+mod declarations;
 mod digest_memo;
+mod eligibility;
 mod entries;
 mod execution;
 mod history;
@@ -117,7 +120,7 @@ pub(crate) struct Request {
     pub(crate) runner_files: Vec<String>,
     /// The names of the variables that differ between commits, refs or runs.
     pub(crate) per_run: BTreeSet<String>,
-    /// Whether the job has no other processes.
+    /// Whether the job has no other processes and no service containers.
     pub(crate) is_alone: bool,
     pub(crate) workspace: Workspace,
     pub(crate) sockets: JobSockets,
@@ -148,7 +151,7 @@ pub(crate) struct Ended {
 /// What the cache has to report about a step.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    /// The strong key if it is known, and otherwise the weak key.
+    /// The strong key, or empty if there is no result. Deleting the run deletes this entry.
     pub(crate) key: String,
     /// Why the step fails although its command succeeded. Only `inputs` and `outputs` cause this.
     pub(crate) failure: Option<String>,

@@ -41,6 +41,8 @@ pub(super) struct Node {
     pub(super) contents: Option<Box<Option<Contents>>>,
     /// The hash of the original entries of a listed directory.
     pub(super) listing: Option<Box<[u8; 32]>>,
+    /// The original extended attributes, if the step has used them.
+    pub(super) attributes: Option<Box<Option<blake3::Hash>>>,
     pub(super) usage: Usage,
     /// The path's original absence follows from what is recorded about its parent.
     pub(super) is_implied: bool,
@@ -49,6 +51,10 @@ pub(super) struct Node {
     pub(super) is_written: bool,
     /// The step may have changed or removed the original contents.
     pub(super) is_overwritten: bool,
+    pub(super) has_new_times: bool,
+    pub(super) has_new_attributes: bool,
+    /// The step has read contents that it wrote itself, and they have not been scanned yet.
+    pub(super) is_unscanned: bool,
     /// The step may have put another entry here, with anything below it.
     pub(super) is_replaced: bool,
     /// Every original entry of this directory has a node.
@@ -207,7 +213,11 @@ impl Node {
             target: None,
             contents: None,
             listing: None,
+            attributes: None,
             usage: Usage::LookUp,
+            has_new_times: false,
+            has_new_attributes: false,
+            is_unscanned: false,
             is_implied: false,
             is_ignored: false,
             is_written: false,

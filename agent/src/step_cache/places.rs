@@ -7,6 +7,9 @@ use steading_cas::tree::{PatternError, Patterns};
 use super::Request;
 use super::job_files::{JobFiles, below, join, split};
 
+/// This variable's name also stands for its file, whose path depends on the agent.
+const EVENT_VARIABLE: &str = "GITHUB_EVENT_PATH";
+
 /// The job's directories, and the paths that the step cache leaves out.
 #[derive(Debug)]
 pub(super) struct Places {
@@ -15,6 +18,8 @@ pub(super) struct Places {
     /// Whether other jobs use the same home directory.
     is_home_shared: bool,
     temporary: [String; 3],
+    /// The file with the event's payload.
+    event: Option<String>,
     /// The script and the command files, which are keyed and stored separately.
     runner_files: Vec<String>,
     /// The patterns of `cache.ignore`, each with the directory that they are relative to.
@@ -53,6 +58,7 @@ impl Places {
             workspace,
             home,
             is_home_shared: !request.workspace.has_home(),
+            event: request.variable(EVENT_VARIABLE).map(|it| files.canonical(Path::new(it))),
             temporary: [&paths.temp, Path::new("/tmp"), Path::new("/var/tmp")]
                 .map(|dir| files.canonical(dir)),
             runner_files: request.runner_files.iter().map(runner_file).collect(),
@@ -64,7 +70,9 @@ impl Places {
         let matches = |(dir, patterns): &(String, Patterns)| {
             below(dir, path).is_some_and(|rest| !rest.is_empty() && patterns.matches(rest))
         };
-        self.runner_files.iter().any(|file| file == path) || self.ignored.iter().any(matches)
+        self.runner_files.iter().any(|file| file == path)
+            || self.ignored.iter().any(matches)
+            || self.event.as_deref() == Some(path) && self.is_variable_ignored(EVENT_VARIABLE)
     }
 
     /// A variable's name looks like a path in the workspace, so the same patterns apply to both.
@@ -83,12 +91,20 @@ impl Places {
         dirs.any(|dir| below(dir, path).is_some())
     }
 
+    pub(super) fn is_in_home(&self, path: &str) -> bool {
+        let in_home = self.home.as_ref().is_some_and(|home| below(home, path).is_some());
+        in_home && self.in_workspace(path).is_none()
+    }
+
     pub(super) fn is_in_shared_home(&self, path: &str) -> bool {
-        self.is_home_shared && self.home.as_ref().is_some_and(|home| below(home, path).is_some())
+        self.is_home_shared && self.is_in_home(path)
     }
 
     /// Formats a path for a message, in the form that `cache.ignore` accepts.
     pub(super) fn display(&self, path: &str) -> String {
+        if self.event.as_deref() == Some(path) {
+            return format!("the file in `{EVENT_VARIABLE}`");
+        }
         match (below(&self.workspace, path), self.home.as_ref().and_then(|it| below(it, path))) {
             (Some(""), _) => "`.`".to_owned(),
             (Some(rest), _) => format!("`{}`", printable(rest)),

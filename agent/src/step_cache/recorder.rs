@@ -8,13 +8,15 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
 use nix::libc::{ECONNREFUSED, ENETUNREACH};
 use rustix::fs::FileType;
 use steading_cas::fs::name_encoding::to_tree_name;
-use steading_observe::{Access, Address, Location, Observer, Operation, Verdict};
+use steading_cas::fs::sparse_files;
+use steading_observe::{Access, Address, Existing, Location, Observer, Operation, Verdict};
 use tokio_util::sync::CancellationToken;
 
 use super::Uncacheable;
@@ -22,7 +24,7 @@ use super::comparison::original_contents;
 use super::contacts::{Contacts, Peer};
 use super::inspector::Inspector;
 use super::interpreter::interpreter;
-use super::job_files::{Stat, join};
+use super::job_files::{Stat, State, join};
 use super::path_tree::{NodeId, PathTree, Resolved};
 use super::selection::Selection;
 use super::trace::Usage;
@@ -42,6 +44,15 @@ pub(super) struct Recorder {
     pub(super) closed: BTreeSet<String>,
     /// Whether the step would have noticed or affected the job's other processes.
     pub(super) sees_processes: bool,
+    /// Whether the step has slept, presumably to wait for something.
+    pub(super) has_slept: bool,
+    /// Whether the step has contacted an outside host.
+    pub(super) is_online: bool,
+    /// The per-run variables that were named in files which the step wrote and then read.
+    pub(super) mentions: u64,
+    /// The step has done something that may make its paths mean other files. Looking them up could
+    /// even deadlock, if the step serves a file system.
+    is_lost: bool,
     /// The first reason not to store the result.
     pub(super) problem: Option<Uncacheable>,
     /// Cancelled as soon as there is a problem.
@@ -51,15 +62,21 @@ pub(super) struct Recorder {
 impl Observer for Recorder {
     fn observe(&mut self, thread: u32, access: Access<'_>) -> Verdict {
         // After a problem, the record is needed only to undo writes and to block the network.
+        let is_contact = matches!(access, Access::Contact(_));
         let is_needed = self.problem.is_none()
-            || self.selection.is_some()
-            || self.inspector.request.spec.blocks_network;
+            || self.selection.is_some() && !self.is_lost
+            || self.inspector.request.spec.blocks_network && is_contact;
         match is_needed.then(|| self.record(thread, access)) {
             Some(Ok(verdict)) => return verdict,
             Some(Err(error)) => self.refuse(error.into()),
             None => (),
         }
         Verdict::Allow
+    }
+
+    fn missed(&mut self, reason: &str) {
+        self.is_lost = true;
+        self.refuse(Uncacheable(reason.to_owned()));
     }
 }
 
@@ -74,13 +91,17 @@ impl Recorder {
         tree.resolve(&inspector, &working_dir, true)?;
         Ok(Self {
             contacts: Contacts::new(inspector.request.sockets.clone()),
+            problem: inspector.variables.secret.clone(),
             inspector,
             selection,
             executed: BTreeSet::new(),
             tree,
             closed: BTreeSet::new(),
             sees_processes: false,
-            problem: None,
+            has_slept: false,
+            is_online: false,
+            mentions: 0,
+            is_lost: false,
             has_problem,
         })
     }
@@ -93,16 +114,7 @@ impl Recorder {
     fn record(&mut self, thread: u32, access: Access<'_>) -> io::Result<Verdict> {
         match access {
             Access::File(location, operation) => self.use_file(thread, location, operation, 0)?,
-            Access::Rename { from, to, exchange } => {
-                if let Some((id, path)) = self.resolve(thread, from, true)? {
-                    self.move_away(id, &path)?;
-                }
-                match self.resolve(thread, to, true)? {
-                    Some((id, path)) if exchange => self.move_away(id, &path)?,
-                    Some((id, path)) => self.remove(id, &path, true)?,
-                    None => (),
-                }
-            }
+            Access::Rename { from, to, existing } => self.rename(thread, from, to, existing)?,
             Access::Link { from, to } => {
                 if let Some((id, path)) = self.resolve(thread, from, false)? {
                     self.depend(id, &path, Usage::Read)?;
@@ -117,6 +129,7 @@ impl Recorder {
             }
             Access::Contact(address) => return self.contact(thread, &address),
             Access::OtherProcess => self.sees_processes = true,
+            Access::Sleep => self.has_slept = true,
         }
         Ok(Verdict::Allow)
     }
@@ -140,24 +153,31 @@ impl Recorder {
         match operation {
             Operation::LookUp => (),
             Operation::Stat => self.depend(id, &path, Usage::Stat)?,
-            Operation::Read => self.depend(id, &path, Usage::Read)?,
+            Operation::Read => self.read(id, &path)?,
             Operation::Execute => {
-                self.depend(id, &path, Usage::Read)?;
+                self.read(id, &path)?;
                 if depth < INTERPRETERS_MAX {
                     self.use_interpreter(thread, id, &path, depth)?;
                 }
             }
             Operation::List => self.list(id, &path)?,
-            Operation::Write { keeps_contents } => {
-                if keeps_contents {
-                    self.depend(id, &path, Usage::Read)?;
-                }
-                self.overwrite(id, &path)?;
-            }
+            Operation::Write { keeps_contents } => self.write(id, &path, keeps_contents)?,
             Operation::SetTimes => {
                 // The new time hides whether the contents are still the original ones.
                 self.depend(id, &path, Usage::Read)?;
-                self.overwrite(id, &path)?;
+                self.save_contents(id, &path)?;
+                let node = &mut self.tree.nodes[id];
+                (node.is_written, node.has_new_times) = (true, true);
+            }
+            Operation::ReadExtendedAttributes | Operation::SetExtendedAttributes => {
+                let (files, node) = (&self.inspector.files, &mut self.tree.nodes[id]);
+                if node.before.stat().is_some() {
+                    node.attributes
+                        .get_or_insert_with(|| Box::new(files.extended_attributes(&path)));
+                }
+                let sets = operation == Operation::SetExtendedAttributes;
+                node.is_written |= sets;
+                node.has_new_attributes |= sets;
             }
             Operation::SetAttributes | Operation::Create => self.tree.nodes[id].is_written = true,
             Operation::CreateSymlink => {
@@ -190,7 +210,12 @@ impl Recorder {
             ["proc", "self" | "thread-self", ref rest @ ..] => (format!("/proc/{thread}"), rest),
             ["proc", number, ref rest @ ..] if number.parse::<u32>().is_ok() => {
                 self.sees_processes = true;
-                (format!("/proc/{thread}/root/proc/{number}"), rest)
+                let process = format!("/proc/{thread}/root/proc/{number}");
+                // The agent must not follow links that the step itself may not follow.
+                if !fs::metadata(&process).is_ok_and(|it| it.uid() == self.inspector.files.user.0) {
+                    return Ok(None);
+                }
+                (process, rest)
             }
             _ => return Ok(None),
         };
@@ -209,6 +234,74 @@ impl Recorder {
         }
         let path = rest.iter().fold(target, |path, name| path.join(name));
         self.resolve(thread, Location { path: &path, follows }, writes)
+    }
+
+    fn read(&mut self, id: NodeId, path: &str) -> io::Result<()> {
+        self.depend(id, path, Usage::Read)?;
+        let node = &mut self.tree.nodes[id];
+        node.is_unscanned |= !node.is_ignored && (node.is_written || node.is_implied);
+        Ok(())
+    }
+
+    fn write(&mut self, id: NodeId, path: &str, keeps_contents: bool) -> io::Result<()> {
+        match keeps_contents {
+            true => self.depend(id, path, Usage::Read)?,
+            false => self.scan(id, path),
+        }
+        let node = &self.tree.nodes[id];
+        let is_file = node.before.stat().is_some_and(Stat::is_file) && !node.is_ignored;
+        if is_file && let Some(stat) = self.original_stat(id, path)? {
+            // A hit replaces the file, which another process with an open descriptor would miss.
+            self.sees_processes = true;
+            if stat.has_other_names {
+                let path = self.inspector.places.display(path);
+                self.refuse(Uncacheable(format!(
+                    "the step wrote to {path}, which has other hard links"
+                )));
+            }
+        }
+        self.overwrite(id, path)
+    }
+
+    fn rename(
+        &mut self,
+        thread: u32,
+        from: Location<'_>,
+        to: Location<'_>,
+        existing: Existing,
+    ) -> io::Result<()> {
+        let (source, destination) =
+            (self.resolve(thread, from, true)?, self.resolve(thread, to, true)?);
+        let Some(((source, from), (destination, to))) = source.zip(destination) else {
+            return Ok(());
+        };
+        // `mv file dir` first tries to rename the file to the directory. Recognize calls that must
+        // fail, because all of the destination would otherwise count as an output.
+        let files = &self.inspector.files;
+        let must_fail = match existing {
+            Existing::Fail => files.state(&to)? != State::Absent,
+            Existing::Replace => {
+                self.tree.nodes[destination].before.is_dir()
+                    && files.state(&to)?.is_dir()
+                    && !files.state(&from)?.is_dir()
+            }
+            Existing::Exchange => false,
+        };
+        if must_fail {
+            return Ok(());
+        }
+        self.move_away(source, &from)?;
+        match existing {
+            Existing::Exchange => self.move_away(destination, &to),
+            Existing::Replace | Existing::Fail => self.remove(destination, &to, true),
+        }
+    }
+
+    /// Looks for the names of variables in a file that the step wrote and then read.
+    fn scan(&mut self, id: NodeId, path: &str) {
+        if std::mem::take(&mut self.tree.nodes[id].is_unscanned) {
+            self.mentions |= self.inspector.mentions(path);
+        }
     }
 
     /// Records that the step depends on an entry, unless the step itself has produced the entry.
@@ -239,7 +332,7 @@ impl Recorder {
             && selection.discards(path, false)
             && let Some((mut file, _)) = self.inspector.files.open(path)?
         {
-            io::copy(&mut file, &mut File::create(selection.backup(id))?)?;
+            sparse_files::copy(&mut file, &mut File::create(selection.backup(id))?)?;
         }
         self.save_contents(id, path)
     }
@@ -275,6 +368,7 @@ impl Recorder {
 
     /// Records that the step may remove an entry. With `replaces`, another entry takes its place.
     fn remove(&mut self, id: NodeId, path: &str, replaces: bool) -> io::Result<()> {
+        self.scan(id, path);
         self.overwrite(id, path)?;
         let node = &mut self.tree.nodes[id];
         node.is_replaced |= replaces || node.target.is_some();
@@ -294,10 +388,8 @@ impl Recorder {
     fn move_away(&mut self, id: NodeId, path: &str) -> io::Result<()> {
         self.depend(id, path, Usage::Read)?;
         self.remove(id, path, true)?;
-        if self.tree.nodes[id].before.is_dir() {
-            for (name, child) in self.tree.children(id) {
-                self.move_away(child, &join(path, &name))?;
-            }
+        for (name, child) in self.tree.children(id) {
+            self.move_away(child, &join(path, &name))?;
         }
         Ok(())
     }
@@ -325,6 +417,7 @@ impl Recorder {
 
     fn contact(&mut self, thread: u32, address: &Address<'_>) -> io::Result<Verdict> {
         let peer = match address {
+            Address::Path(_) if self.is_lost => Peer::Own,
             Address::Path(location) => match self.resolve(thread, *location, false)? {
                 Some((id, path)) if self.is_foreign_socket(id) => {
                     Peer::Local(format!("the socket {}", self.inspector.places.display(&path)))
@@ -339,7 +432,7 @@ impl Recorder {
             Peer::Closed(endpoint) => drop(self.closed.insert(endpoint)),
             Peer::Remote(_) if spec.blocks_network => return Ok(Verdict::Deny(ENETUNREACH)),
             Peer::Local(_) if spec.blocks_network => return Ok(Verdict::Deny(ECONNREFUSED)),
-            Peer::Remote(_) if spec.network_max_age_s.is_some() => (),
+            Peer::Remote(_) if spec.network_max_age_s.is_some() => self.is_online = true,
             Peer::Remote(host) => self.refuse(Uncacheable(format!(
                 "the step contacted {host}; set `network: true` in its `cache` to store it anyway"
             ))),

@@ -136,9 +136,9 @@ impl<'a> Journal<'a> {
             Entry::Directory | Entry::Symlink(_) | Entry::Special => None,
         };
         self.steps.extend(original.map(|original| Step::AttributesSet { path, original }));
-        // Other users have different numbers on other agents, so keep an existing foreign owner.
+
         let is_ours = original.is_none_or(|it| it.owner == files.user);
-        if let Some((uid, gid)) = change.owner.filter(|_| is_ours) {
+        if let Some((uid, gid)) = owner(files, change) {
             let (uid, gid) =
                 (Some(Uid::from_raw_unchecked(uid)), Some(Gid::from_raw_unchecked(gid)));
             files.at(path, |dir, name| {
@@ -194,12 +194,16 @@ fn write(
             blob.read_exact_at(&mut contents, extent.offset)?;
             file.write_all(&contents)?;
         }
-        if let Some((uid, gid)) = change.owner {
+        if let Some((uid, gid)) = owner(files, change) {
             fchown(&file, Some(uid), Some(gid))?;
         }
         file.set_permissions(Permissions::from_mode(change.mode & PERMISSIONS))?;
         Ok(time_ns.map_or(Ok(()), |it| rustix::fs::futimens(file, &timestamps(it)))?)
     })
+}
+
+fn owner(files: &JobFiles, change: &Change) -> Option<(u32, u32)> {
+    change.owner.map(|(uid, gid)| (uid.unwrap_or(files.user.0), gid.unwrap_or(files.user.1)))
 }
 
 fn time(files: &JobFiles, time: &Time, now_ns: i64) -> io::Result<Option<i64>> {

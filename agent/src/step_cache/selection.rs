@@ -19,6 +19,7 @@ use super::job_files::{JobFiles, below, join, split};
 use super::manifest::{Change, Entry, Extent, Time};
 use super::path_tree::{NodeId, PathTree};
 use super::restore::restore;
+use crate::util::paths::normalize;
 
 /// The directory next to the workspace that holds the hidden entries.
 const HIDDEN_DIR: &str = ".steading-hidden";
@@ -31,6 +32,8 @@ const LINKS_MAX: usize = 8;
 pub(super) struct Selection {
     workspace: String,
     outputs: Patterns,
+    /// The targets of the symlinks that `outputs` selects. Changes below them are kept too.
+    output_targets: BTreeSet<String>,
     /// The original paths of the hidden entries.
     hidden: Vec<String>,
     /// The agent's directory for copies of the files whose changes will be undone.
@@ -45,6 +48,7 @@ struct Plan<'a> {
     /// Paths that the step needs although no pattern selects them: directories on `PATH`, and the
     /// targets of visible symlinks.
     needed: BTreeSet<String>,
+    output_targets: BTreeSet<String>,
     hidden: Vec<String>,
 }
 
@@ -65,6 +69,7 @@ impl Selection {
             lists: [&Patterns::declared(&request.spec.inputs)?, &outputs],
             working_dir: places.in_workspace(&working_dir).unwrap_or_default(),
             needed: needed.collect(),
+            output_targets: BTreeSet::new(),
             hidden: Vec::new(),
         };
         for _ in 0..LINKS_MAX {
@@ -76,15 +81,16 @@ impl Selection {
             }
         }
 
-        let planned = plan.hidden;
+        let Plan { hidden: planned, output_targets, .. } = plan;
         let workspace = places.workspace.clone();
-        let mut selection = Self { workspace, outputs, hidden: Vec::new(), backups };
+        let mut selection =
+            Self { workspace, outputs, output_targets, hidden: Vec::new(), backups };
         let hide = || {
             fs::create_dir_all(&selection.backups)?;
             files.create_dir(&selection.hidden_dir(), 0o700)?;
             for path in planned.iter().map(|path| join(&places.workspace, path)) {
                 let aside = join(&selection.hidden_dir(), &selection.hidden.len().to_string());
-                keeping_time(files, &path, || files.rename(&path, &aside))?;
+                in_parent(files, &path, || files.rename(&path, &aside))?;
                 selection.hidden.push(path);
             }
             io::Result::Ok(())
@@ -102,17 +108,23 @@ impl Selection {
         for (index, path) in self.hidden.iter().enumerate() {
             let aside = join(&self.hidden_dir(), &index.to_string());
             let reveal = || files.remove(path).and_then(|()| files.rename(&aside, path));
-            let result =
-                create_parents(files, path).and_then(|()| keeping_time(files, path, reveal));
-            revealed = revealed.and(result);
+            revealed = revealed.and(match create_parents(files, path) {
+                Ok(true) => in_parent(files, path, reveal),
+                has_place => has_place.map(drop),
+            });
         }
-        revealed.and(files.remove(&self.hidden_dir())).and(remove_tree(&self.backups))
+        // After an error, the directory still holds the only copy of an entry.
+        revealed?;
+        files.remove(&self.hidden_dir()).and(remove_tree(&self.backups))
     }
 
     /// Whether a change to `path` is undone after the step.
     pub(super) fn discards(&self, path: &str, is_dir: bool) -> bool {
-        below(&self.workspace, path)
-            .is_some_and(|path| !path.is_empty() && !self.outputs.matches_as(path, !is_dir))
+        let is_output = |path| {
+            self.outputs.matches_as(path, !is_dir)
+                || self.output_targets.iter().any(|it| below(it, path).is_some())
+        };
+        below(&self.workspace, path).is_some_and(|path| !path.is_empty() && !is_output(path))
     }
 
     /// Returns the agent's path for a copy of the original file at a node.
@@ -174,6 +186,7 @@ impl Selection {
         entries.into_iter().any(|(name, kind)| {
             let path = child(dir, &name);
             patterns.matches_as(&path, !kind.is_dir())
+                || kind == FileType::Symlink && patterns.matches(&join(&path, "*"))
                 || may_enter(&path, kind)
                     && patterns.may_descend(&path)
                     && self.finds(files, patterns, &path)
@@ -200,7 +213,7 @@ impl Plan<'_> {
                     .range(prefix.clone()..)
                     .next()
                     .is_some_and(|it| it.starts_with(&prefix))
-                || kind.is_dir() && self.lists[1].may_descend(&path);
+                || self.may_lead_to_output(&path, kind);
             if may_enter(&path, kind) && (stays || self.lists[0].may_descend(&path)) {
                 stays |= self.visit(&path)?;
             }
@@ -208,18 +221,35 @@ impl Plan<'_> {
                 self.hidden.truncate(planned);
                 self.hidden.push(path);
             } else if kind == FileType::Symlink {
-                self.need_target(&join(&places.workspace, &path))?;
+                self.need_target(&path)?;
             }
             any_stays |= stays;
         }
         Ok(any_stays)
     }
 
+    fn may_lead_to_output(&self, path: &str, kind: FileType) -> bool {
+        let outputs = self.lists[1];
+        match kind {
+            FileType::Directory => outputs.may_descend(path),
+            // For example, `dist/**` selects everything behind the symlink `dist`.
+            FileType::Symlink => outputs.matches(&join(path, "*")),
+            _ => false,
+        }
+    }
+
     fn need_target(&mut self, link: &str) -> io::Result<()> {
-        let target = Path::new(split(link).0).join(self.inspector.files.read_link(link)?);
-        let target = crate::util::paths::normalize(&target);
-        let target = self.inspector.places.in_workspace(target.to_str().unwrap_or_default());
-        self.needed.extend(target.filter(|it| !self.is_selected(it, true)).map(str::to_owned));
+        let (files, places) = (&self.inspector.files, &self.inspector.places);
+        let path = join(&places.workspace, link);
+        let target = normalize(&Path::new(split(&path).0).join(files.read_link(&path)?));
+        let target = places.in_workspace(target.to_str().unwrap_or_default());
+        let Some(target) = target.filter(|it| !self.lists[1].matches(it)) else { return Ok(()) };
+        if self.may_lead_to_output(link, FileType::Symlink) {
+            self.output_targets.insert(target.to_owned());
+        }
+        if !self.is_selected(target, true) {
+            self.needed.insert(target.to_owned());
+        }
         Ok(())
     }
 
@@ -238,26 +268,31 @@ fn may_enter(path: &str, kind: FileType) -> bool {
     kind.is_dir() && path.matches('/').count() < DEPTH_MAX
 }
 
-/// Runs `change`, and then restores the modification time of the directory that contains `path`.
-fn keeping_time(
+/// Runs `change` while the directory that contains `path` is writable, and then restores that
+/// directory's mode and time.
+fn in_parent(
     files: &JobFiles,
     path: &str,
     change: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
     let dir = split(path).0;
-    let state = files.state(dir)?;
-    change()?;
-    let _ = state.stat().map(|stat| files.set_modified(dir, stat.modified));
-    Ok(())
+    let Some(stat) = files.state(dir)?.stat().copied() else { return change() };
+    let is_unlocked = stat.mode & 0o300 != 0o300 && files.set_mode(dir, 0o700).is_ok();
+    let changed = change();
+    let _ = files.set_modified(dir, stat.modified);
+    if is_unlocked {
+        files.set_mode(dir, stat.mode & 0o7777)?;
+    }
+    changed
 }
 
-/// The step may have removed a directory that contained hidden entries.
-fn create_parents(files: &JobFiles, path: &str) -> io::Result<()> {
+/// Recreates the directories above a hidden entry that the step has removed. Returns false if an
+/// output has taken the place of one, which would also have deleted the entry without the cache.
+fn create_parents(files: &JobFiles, path: &str) -> io::Result<bool> {
     let dir = split(path).0;
-    if files.state(dir)?.is_dir() {
-        return Ok(());
+    let state = files.state(dir)?;
+    if state.stat().is_some() || !create_parents(files, dir)? {
+        return Ok(state.is_dir());
     }
-    create_parents(files, dir)?;
-    files.remove(dir)?;
-    files.create_dir(dir, 0o755)
+    files.create_dir(dir, 0o755).map(|()| true)
 }

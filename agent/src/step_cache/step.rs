@@ -9,14 +9,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::claims::{Answer, Claim};
-use super::entries::{Entries, Publication};
+use super::entries::{Entries, Freshness, LastExecution, Publication};
 use super::execution::{Execution, Record};
 use super::inspector::Inspector;
 use super::lookup::{FAILURE_TRACE, Found, Lookup};
 use super::selection::Selection;
 use super::stored_result::{StepResult, output_file};
 use super::weak_key::WeakKey;
-use super::{Context, Ended, Hit, Report, Request, Uncacheable, digest};
+use super::{Context, Ended, Hit, Report, Request, Uncacheable, declarations, digest};
 use crate::process::{Command, Exit};
 
 /// How many other executions a step waits for before it executes anyway.
@@ -34,6 +34,8 @@ pub(crate) struct CachedStep<'a> {
     /// The scope in which the step is claimed and stored.
     scope: String,
     claim: Option<Claim>,
+    /// Known after a miss.
+    last: Option<LastExecution>,
     /// The hit that is being verified by executing the step.
     verified: Option<Found>,
     execution: Option<Execution>,
@@ -48,9 +50,6 @@ impl<'a> CachedStep<'a> {
     /// Computes the weak key, and hides the files that `inputs` does not select.
     pub(crate) async fn open(context: Context<'a>, request: Request) -> Result<Self, Uncacheable> {
         steading_observe::support().map_err(Uncacheable)?;
-        if request.holds_secret(&request.script) {
-            return Err(Uncacheable("the step's script contains a secret".to_owned()));
-        }
         // Keep the blobs until the result is published. They may turn out to contain a secret.
         let blobs = context.blobs.pinning_unsynced().provisional();
         let store = blobs.local().cloned();
@@ -58,6 +57,13 @@ impl<'a> CachedStep<'a> {
         let (memo, scratch) = (Arc::clone(context.memo), context.scratch.to_owned());
         let (inspector, key, selection) = off_thread(move || {
             let inspector = Arc::new(Inspector::new(request, memo)?);
+            // A step with a secret is observed only if its settings have to be enforced.
+            let spec = &inspector.request.spec;
+            if let Some(reason) =
+                inspector.variables.secret.as_ref().filter(|_| spec.whole && !spec.blocks_network)
+            {
+                return Err(reason.clone());
+            }
             let selection =
                 (!inspector.request.spec.whole).then(|| Selection::hide(&inspector, scratch));
             let (key, selection) = (WeakKey::of(&inspector), selection.transpose()?.map(Arc::new));
@@ -81,13 +87,14 @@ impl<'a> CachedStep<'a> {
         Ok(Self {
             scope: request.scopes.written(is_hermetic).to_owned(),
             lookup: Lookup::new(Arc::clone(&inspector), entries.clone()),
-            report: Report { key: entries.key(b"").to_string(), ..Report::default() },
+            report: Report::default(),
             context,
             store,
             inspector,
             selection,
             entries,
             claim: None,
+            last: None,
             verified: None,
             execution: None,
             early_release: None,
@@ -98,25 +105,28 @@ impl<'a> CachedStep<'a> {
     /// Applies a stored result if there is one. Otherwise claims the step, which may mean waiting
     /// for an identical step in another job.
     pub(crate) async fn look_up(&mut self, cancel: &CancellationToken) -> Option<Hit> {
-        let found = cancel.run_until_cancelled(Box::pin(self.find_or_claim())).await??;
+        if self.inspector.variables.secret.is_some() {
+            return None;
+        }
+        let found = Box::pin(self.find_or_claim(cancel)).await?;
         if found.result.exit_code == 0 && random_fraction() < self.context.verify_rate {
             self.verified = Some(found);
             return None;
         }
-        let Found { key, info, result, .. } = Box::pin(self.lookup.apply(found)).await?;
+        let Found { key, info, result, .. } = Box::pin(self.lookup.apply(found, cancel)).await?;
         if let Some(claim) = self.claim.take() {
             claim.published().await;
         }
         self.report.key = key.to_string();
         if result.exit_code == 0 {
-            self.require_outputs().await;
+            self.with_selection(declarations::check_outputs).await;
         }
         let exit = Exit { code: Some(result.exit_code), ..Exit::default() };
         Some(Hit { info, exit, log: result.log, effects: result.effects })
     }
 
-    /// Returns why the lookup missed, or `None` if the step has never been stored.
-    pub(crate) async fn miss_reason(&self) -> Option<String> {
+    /// Returns why the lookup missed, or `None` if no earlier execution is known.
+    pub(crate) fn miss_reason(&self) -> Option<String> {
         if self.verified.is_some() {
             return Some("the stored result is being verified".to_owned());
         }
@@ -127,7 +137,7 @@ impl<'a> CachedStep<'a> {
         match (&self.lookup.obstacle, &self.lookup.latest) {
             (Some(obstacle), _) => Some(obstacle.clone()),
             (None, Some(latest)) => Some(latest.difference.clone().unwrap_or_else(gone)),
-            (None, None) => self.entries.key.parts.difference(&self.entries.last_parts().await?),
+            (None, None) => self.entries.key.parts.difference(&self.last.as_ref()?.parts),
         }
     }
 
@@ -149,6 +159,9 @@ impl<'a> CachedStep<'a> {
             }
             Err(error) => {
                 self.report.not_cached = Some(format!("cannot observe the step: {error}"));
+                if let Some(claim) = self.claim.take() {
+                    claim.not_stored(None).await;
+                }
                 self.inspector.request.command.clone()
             }
         }
@@ -156,102 +169,87 @@ impl<'a> CachedStep<'a> {
 
     /// Ends the observation, and stores the result if that is safe. `ended` is `None` if the command
     /// has no exit status. Returns false if the step's program was never started.
-    pub(crate) async fn store(&mut self, ended: Option<Ended>) -> bool {
+    pub(crate) async fn store(&mut self, ended: Option<Ended>, cancel: &CancellationToken) -> bool {
         let Some(execution) = self.execution.take() else { return true };
         let record = off_thread(move || execution.finish()).await;
         self.early_release = None;
-        if record.is_not_started {
+        let exit = ended.as_ref().map(|ended| ended.exit).unwrap_or_default();
+        let is_interrupted = exit.cancelled || exit.fenced || exit.timed_out;
+        if record.is_not_started && !is_interrupted {
             return false;
         }
-        let Some(ended) = ended else { return true };
-        let exit = ended.exit;
-        self.check_declarations(&record, exit).await;
-        if exit.cancelled || exit.fenced || exit.timed_out || exit.code.is_none() {
+        declarations::check_writes(&self.inspector, &record, exit.succeeded(), &mut self.report);
+        match exit.succeeded() {
+            true => self.with_selection(declarations::check_outputs).await,
+            false => self.sought.clone_from(&record.sought),
+        }
+        let Some(ended) = ended.filter(|_| !is_interrupted && exit.code.is_some()) else {
             // Another job may get further.
             if let Some(claim) = self.claim.take() {
                 claim.abandoned().await;
             }
             return true;
-        }
+        };
         // A failure is of use only to the jobs that are waiting for this one.
-        let is_wanted = exit.succeeded() || self.claim.is_some() || self.verified.is_some();
-        if !is_wanted || self.report.failure.is_some() || record.discarded.is_err() {
-            return true;
-        }
-        if !self.inspector.request.scopes.writes() && self.verified.is_none() {
-            let reason = "the job's `cache-mode` does not allow writing to the cache";
-            self.report.not_cached = Some(reason.to_owned());
-            return true;
-        }
-        let (store, agent) = (self.store.clone(), self.context.agent.to_owned());
-        match (off_thread(move || record.save(&store, &agent, ended)).await, self.verified.take()) {
-            (Ok((result, _)), Some(stored)) => self.compare(&result, &stored.result),
-            (Ok((_, publication)), None) => Box::pin(self.publish(publication)).await,
-            (Err(reason), _) if exit.succeeded() => self.report.not_cached = Some(reason.0),
-            (Err(_), _) => (),
+        let is_wanted = exit.succeeded()
+            || self.verified.is_some()
+            || self.claim.is_some() && record.is_small();
+        if is_wanted && self.report.failure.is_none() && record.discarded.is_ok() {
+            cancel.run_until_cancelled(Box::pin(self.save(record, ended))).await;
         }
         true
     }
 
     /// Releases the claim and the hidden files.
-    pub(crate) async fn close(self) -> Report {
-        let Self { claim, selection, inspector, mut sought, mut report, .. } = self;
-        if let Some(claim) = claim {
+    pub(crate) async fn close(mut self) -> Report {
+        if let Some(claim) = self.claim.take() {
             claim.not_stored(None).await;
         }
-        let Some(selection) = selection else { return report };
-        off_thread(move || {
-            let (files, places) = (&inspector.files, &inspector.places);
-            if let Err(error) = selection.reveal(files) {
-                report.failure =
-                    Some(format!("cannot restore the files outside `inputs`: {error}"));
-            }
-            let unmatched = selection.unmatched(files, &inspector.request.spec.inputs);
-            if !unmatched.is_empty() {
-                report
-                    .notes
-                    .push(format!("no files match `{}` in `inputs`", unmatched.join("`, `")));
-            }
-            sought.retain(|path| files.state(path).is_ok_and(|state| state.stat().is_some()));
-            if !sought.is_empty() {
-                let paths = places.display_all(&sought);
-                report
-                    .notes
-                    .push(format!("the step looked for files that are not in `inputs`: {paths}"));
-            }
-            let relative = sought.iter().filter_map(|path| places.in_workspace(path));
-            report.undeclared = relative.take(20).map(str::to_owned).collect();
-            report
+        let sought = std::mem::take(&mut self.sought);
+        self.with_selection(|inspector, selection, report| {
+            declarations::reveal_inputs(inspector, selection, sought, report);
         })
-        .await
+        .await;
+        self.report
     }
 
-    async fn find_or_claim(&mut self) -> Option<Found> {
-        if let Some(uploads) = self.context.uploads {
-            uploads.wait_for(&self.entries.key(b"")).await;
-        }
-        if let Some(found) = self.lookup.find().await {
+    async fn find_or_claim(&mut self, cancel: &CancellationToken) -> Option<Found> {
+        let first = async {
+            if let Some(uploads) = self.context.uploads {
+                uploads.wait_for(&self.entries.key(b"")).await;
+            }
+            let found = self.lookup.find(Freshness::Recent).await;
+            if found.is_none() {
+                self.last = self.entries.last_execution().await;
+            }
+            found
+        };
+        if let Some(found) = cancel.run_until_cancelled(Box::pin(first)).await? {
             return Some(found);
         }
-        let claims = self.context.claims.filter(|_| self.inspector.request.scopes.writes())?;
+        // Waiting is pointless if the other job's result will probably not be stored either.
+        let scopes = &self.inspector.request.scopes;
+        let may_share =
+            scopes.reads() && scopes.writes() && self.last.as_ref().is_none_or(|it| it.is_stored);
+        let claims = self.context.claims.filter(|_| may_share)?;
         let mut detail = format!("claim {}", self.context.source);
         for _ in 0..WAITS_MAX {
-            let found = match claims
-                .claim_visibly(&self.scope, self.entries.key(detail.as_bytes()))
-                .await
-            {
-                Answer::Granted(claim) => {
-                    self.claim = Some(claim);
-                    // The previous holder may have finished after the first lookup.
-                    return self.lookup.find().await;
+            let key = self.entries.key(detail.as_bytes());
+            match claims.claim_for_step(&self.scope, key, cancel).await? {
+                // Look again, because the previous holder may have finished just now.
+                Answer::Granted(claim) => self.claim = Some(claim),
+                Answer::Published => (),
+                Answer::NotStored(failure) => {
+                    return cancel.run_until_cancelled(self.lookup.find_failure(&failure)).await?;
                 }
-                Answer::Published => self.lookup.find().await,
-                Answer::NotStored(failure) => return self.lookup.find_failure(&failure).await,
                 Answer::Unavailable => return None,
-            };
-            if let Some(mut found) = found {
-                found.info.iter_mut().for_each(|info| info.shared = true);
-                return Some(found);
+            }
+            let mut found =
+                cancel.run_until_cancelled(self.lookup.find(Freshness::Current)).await?;
+            if found.is_some() || self.claim.is_some() {
+                let infos = found.iter_mut().flat_map(|found| &mut found.info);
+                infos.for_each(|info| info.shared = self.claim.is_none());
+                return found;
             }
             // The other job had different inputs. Wait again only for jobs with this job's inputs.
             detail = format!("claim {}", self.lookup.latest.as_ref()?.snapshot);
@@ -259,48 +257,41 @@ impl<'a> CachedStep<'a> {
         None
     }
 
-    /// Checks the execution against `inputs`, `outputs` and `strict`.
-    async fn check_declarations(&mut self, record: &Record, exit: Exit) {
-        match &record.discarded {
-            Ok(paths) if paths.is_empty() => (),
-            Ok(paths) => {
-                let paths = self.inspector.places.display_all(paths);
-                match self.inspector.request.spec.strict && exit.succeeded() {
-                    true => {
-                        self.report.failure = Some(format!(
-                            "the step has `strict: true` and wrote files that are not in `outputs`: {paths}"
-                        ))
-                    }
-                    false => self
-                        .report
-                        .notes
-                        .push(format!("discarded writes outside `outputs`: {paths}")),
+    async fn save(&mut self, record: Record, ended: Ended) {
+        if !self.inspector.request.scopes.writes() && self.verified.is_none() {
+            let reason = "the job's `cache-mode` does not allow writing to the cache";
+            self.report.not_cached = Some(reason.to_owned());
+            return;
+        }
+        let (store, agent) = (self.store.clone(), self.context.agent.to_owned());
+        let succeeded = ended.exit.succeeded();
+        match (off_thread(move || record.save(&store, &agent, ended)).await, self.verified.take()) {
+            (Ok((result, _)), Some(stored)) => self.compare(&result, &stored.result),
+            (Ok((_, publication)), None) => self.publish(publication).await,
+            (Err(reason), _) if succeeded => {
+                self.report.not_cached = Some(reason.0);
+                let is_known = self.last.as_ref().is_some_and(|last| !last.is_stored);
+                if !is_known && self.inspector.variables.secret.is_none() {
+                    self.entries.set_last_execution(false).await;
                 }
             }
-            Err(error) => {
-                self.report.not_cached =
-                    Some(format!("cannot undo writes outside `outputs`: {error}"));
-            }
-        }
-        match exit.succeeded() {
-            true => self.require_outputs().await,
-            false => self.sought.clone_from(&record.sought),
+            (Err(_), _) => (),
         }
     }
 
-    async fn require_outputs(&mut self) {
+    /// Runs a blocking check if the step has `inputs` or `outputs`.
+    async fn with_selection(
+        &mut self,
+        check: impl FnOnce(&Inspector, &Selection, &mut Report) + Send + 'static,
+    ) {
         let Some(selection) = self.selection.clone() else { return };
-        let inspector = Arc::clone(&self.inspector);
-        let missing = move || {
-            selection.unmatched(&inspector.files, &inspector.request.spec.outputs).join("`, `")
+        let (inspector, mut report) =
+            (Arc::clone(&self.inspector), std::mem::take(&mut self.report));
+        let check = move || {
+            check(&inspector, &selection, &mut report);
+            report
         };
-        let missing = off_thread(missing).await;
-        if !missing.is_empty() {
-            self.report.failure = Some(format!(
-                "no files match `{missing}` in `outputs`; fix the pattern, or prefix it with `?` to \
-                 make it optional"
-            ));
-        }
+        self.report = off_thread(check).await;
     }
 
     fn compare(&mut self, executed: &StepResult, stored: &StepResult) {
@@ -317,9 +308,8 @@ impl<'a> CachedStep<'a> {
                 .notes
                 .push("cache verification: the result matches the cached result".to_owned()),
             differences => {
-                self.report.warning = Some(format!(
-                    "cache verification: the result differs from the cached result: {differences}"
-                ))
+                let warning = "cache verification: the result differs from the cached result";
+                self.report.warning = Some(format!("{warning}: {differences}"));
             }
         }
     }
@@ -333,8 +323,10 @@ impl<'a> CachedStep<'a> {
                 claim?.not_stored(share_failure(&entries, publication).await).await;
                 return None;
             }
-            let (published, ()) =
-                tokio::join!(entries.publish(&scope, publication), entries.set_last_parts());
+            let (published, ()) = tokio::join!(
+                entries.publish(&scope, publication),
+                entries.set_last_execution(true)
+            );
             match claim {
                 Some(claim) if published.is_ok() => claim.published().await,
                 Some(claim) => claim.not_stored(None).await,

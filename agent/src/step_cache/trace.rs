@@ -42,6 +42,8 @@ pub(super) struct UsedPath {
     pub(super) is_listed: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_written: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) uses_attributes: bool,
 }
 
 /// The state of one [`UsedPath`].
@@ -51,6 +53,7 @@ pub(super) struct Observed {
     pub(super) target: Option<String>,
     pub(super) contents: Option<Contents>,
     pub(super) listing: Option<[u8; 32]>,
+    pub(super) attributes: Option<blake3::Hash>,
 }
 
 /// A path set, with a summary of the state that an execution found. It is stored as a blob.
@@ -130,7 +133,7 @@ impl PathSet {
         &self,
         inspector: &Inspector,
         used: &UsedPath,
-        Observed { state, target, contents, listing }: &Observed,
+        Observed { state, target, contents, listing, attributes }: &Observed,
     ) -> io::Result<blake3::Hash> {
         let mut hasher = blake3::Hasher::new();
         let State::Present(stat) = state else {
@@ -140,6 +143,7 @@ impl PathSet {
         hasher.update(&[u8::from(stat.owner.0 == inspector.files.user.0)]);
         hasher.update(target.as_deref().unwrap_or_default().as_bytes());
         hasher.update(listing.as_ref().map_or(&[], |it| it));
+        hasher.update(attributes.as_ref().map_or(&[], |it| it.as_bytes()));
         if !stat.is_file() || used.usage == Usage::LookUp {
             return Ok(hasher.finalize());
         }
@@ -194,7 +198,8 @@ impl Trace {
 fn observe(inspector: &Inspector, used: &UsedPath) -> io::Result<Observed> {
     let (files, path) = (&inspector.files, used.path.as_str());
     let state = files.state(path)?;
-    let mut observed = Observed { state, target: None, contents: None, listing: None };
+    let attributes = used.uses_attributes.then(|| files.extended_attributes(path)).flatten();
+    let mut observed = Observed { state, target: None, contents: None, listing: None, attributes };
     let Some(stat) = state.stat() else { return Ok(observed) };
     // These fail if a directory on the way has become a symlink. The directory's own state then
     // rules out a hit.

@@ -1,12 +1,12 @@
 //! Decides which of a step's environment variables are part of its keys.
 //!
 //! Reads of variables cannot be observed, so every variable is in the weak key, except the *per-run*
-//! variables that would prevent all hits. A per-run variable joins the weak key if the script or
-//! `cache.env` names it. It joins the strong key if a file that the step read contains its name.
+//! variables that would prevent all hits. A per-run variable joins the weak key if the script,
+//! another variable or `cache.env` names it. It joins the strong key if a file that the step read contains its name.
 
 use std::collections::BTreeMap;
 
-use aho_corasick::{AhoCorasick, MatchKind};
+use aho_corasick::{AhoCorasick, Match, MatchKind};
 
 use super::{Request, Uncacheable};
 
@@ -18,26 +18,32 @@ pub(super) struct Variables {
     pub(super) per_run: Vec<(String, String)>,
     /// Finds the names in `per_run`, and the longer names that contain one of them.
     names: AhoCorasick,
+    /// Set if the script, or a variable that would be keyed, holds a secret.
+    pub(super) secret: Option<Uncacheable>,
 }
 
 impl Variables {
-    /// # Errors
-    ///
-    /// A variable that is not per-run holds a secret, or the script names one that does.
     pub(super) fn of(
         request: &Request,
         is_ignored: impl Fn(&str) -> bool,
     ) -> Result<Self, Uncacheable> {
         let (mut keyed, mut per_run) = (BTreeMap::new(), Vec::new());
         let all = BTreeMap::from_iter(request.command.env.iter().cloned());
+        let has_secret = request.holds_secret(&request.script);
+        let mut secret =
+            has_secret.then(|| Uncacheable("the step's script contains a secret".to_owned()));
+        // A variable's value may be a command, or a makefile fragment that expands other variables.
+        let values = all.iter().filter(|(name, _)| !request.per_run.contains(*name)).map(|it| it.1);
+        let texts = Vec::from_iter(values.chain(&request.command.argv).chain([&request.script]));
         for (name, value) in all.iter().filter(|(_, it)| !request.runner_files.contains(it)) {
             let is_listed = request.spec.env.contains(name);
             let is_per_run = request.per_run.contains(name)
                 && per_run.len() < u64::BITS as usize
                 && !is_listed
-                && !names(&request.script, name);
+                && !texts.iter().any(|text| names(text, name));
             if !is_per_run && request.holds_secret(value) {
-                return Err(holds_secret(name));
+                secret.get_or_insert_with(|| holds_secret(name));
+                continue;
             }
             match is_per_run {
                 _ if is_ignored(name) && !is_listed => (),
@@ -53,12 +59,21 @@ impl Variables {
             .match_kind(MatchKind::LeftmostLongest)
             .build(searched().chain(longer))
             .map_err(|error| Uncacheable(error.to_string()))?;
-        Ok(Self { keyed, per_run, names })
+        Ok(Self { keyed, per_run, names, secret })
     }
 
     /// Returns one bit for each per-run variable that `text` names.
     pub(super) fn mentions(&self, text: &[u8]) -> u64 {
-        let found = self.names.find_iter(text).map(|it| it.pattern().as_usize());
+        // Binaries store strings without separators, so any occurrence counts. Only a plain word,
+        // such as `RUN`, is too often a part of another name.
+        let continues = |at: Option<usize>| {
+            at.and_then(|at| text.get(at)).is_some_and(|it| it.is_ascii_uppercase() || *it == b'_')
+        };
+        let is_name = |it: &Match| {
+            text[it.range()].contains(&b'_')
+                || !continues(it.start().checked_sub(1)) && !continues(Some(it.end()))
+        };
+        let found = self.names.find_iter(text).filter(is_name).map(|it| it.pattern().as_usize());
         found.filter(|index| *index < self.per_run.len()).fold(0, |bits, index| bits | 1 << index)
     }
 
@@ -80,6 +95,9 @@ pub(super) fn holds_secret(name: &str) -> Uncacheable {
 
 /// Whether a word of `script` is `name`, or a prefix of it that ends in `_`, as in `${!GITHUB_@}`.
 fn names(script: &str, name: &str) -> bool {
+    if !script.contains(name.split('_').next().unwrap_or(name)) {
+        return false;
+    }
     let mut words = script.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_prefix = |word: &str| word.len() > 1 && word.ends_with('_') && name.starts_with(word);
     words.any(|word| word == name || is_prefix(word) || name.split('_').next() == Some(word))

@@ -91,8 +91,8 @@ impl Observer for Recorder {
         };
         let event = match access {
             Access::File(location, operation) => format!("{operation:?} {}", show(location)),
-            Access::Rename { from, to, exchange } => {
-                format!("Rename {} {} {exchange}", show(from), show(to))
+            Access::Rename { from, to, existing } => {
+                format!("Rename {} {} {existing:?}", show(from), show(to))
             }
             Access::Link { from, to } => format!("Link {} {}", show(from), show(to)),
             Access::Serve { .. } => "Serve".to_owned(),

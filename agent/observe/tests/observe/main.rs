@@ -110,7 +110,7 @@ fn file_calls_are_decoded() {
         "LookUp missing",
         "List d!",
         "Link d/f g!",
-        "Rename g! s! true",
+        "Rename g! s! Exchange",
         "Read d/f!",
         "LookUp d",
         "Remove d/f!",

@@ -14,6 +14,9 @@ use crate::runner::step_context::ResolvedStep;
 /// Members of the `github` context that differ between runs of the same source.
 const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
 
+/// Members of the `github` context that identify the commit or the ref.
+const SOURCE_MEMBERS: [&str; 5] = ["sha", "ref", "ref_name", "head_ref", "event"];
+
 /// Prefixes of the variables that the runner sets to the same value in every run. All of its other
 /// variables count as per-run.
 const STABLE_RUNNER_VARIABLES: [&str; 13] = [
@@ -91,12 +94,12 @@ pub(crate) fn per_run_variables(
     names.chain(run_specific_variables(state, resolved.step)).collect()
 }
 
-/// Returns the contexts without the members of `github` that identify the run, and without
-/// `variables`.
+/// Returns the contexts without the members of `github` that identify the run or its source, and
+/// without `variables`.
 pub(crate) fn in_any_run(contexts: &Contexts, variables: &BTreeSet<String>) -> Contexts {
     let mut same = contexts.clone();
     let differs = |context: &str, name: &str| match context {
-        "github" => RUN_SPECIFIC_MEMBERS.contains(&name),
+        "github" => RUN_SPECIFIC_MEMBERS.iter().chain(&SOURCE_MEMBERS).any(|it| *it == name),
         _ => variables.contains(name),
     };
     for (context, mut object) in [("github", Object::new()), ("env", Object::case_sensitive())] {

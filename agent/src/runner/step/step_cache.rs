@@ -94,7 +94,10 @@ pub(super) async fn run_cached(
         Err(reason) => {
             let executed =
                 run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
-            let report = Report { not_cached: Some(reason), ..Report::default() };
+            let warning = (!spec.whole || spec.blocks_network).then(|| {
+                "the step's `inputs`, `outputs` and `network: false` were not enforced".to_owned()
+            });
+            let report = Report { not_cached: Some(reason), warning, ..Report::default() };
             return with_report(executed, report, output);
         }
     };
@@ -108,7 +111,7 @@ pub(super) async fn run_cached(
         let exit = Exit { cancelled: true, ..Exit::default() };
         Ok((result_of_exit(exit, resolved.timeout), SideEffects::default()))
     } else {
-        let miss = step.miss_reason().await.map(|reason| format!("cache miss: {reason}"));
+        let miss = step.miss_reason().map(|reason| format!("cache miss: {reason}"));
         let line = miss.as_deref().unwrap_or("cache miss: the step has no stored result");
         output.line(&format!("[steading] {line}"));
         let (command, mut tee) = (step.observe().await, Tee::new(output));
@@ -118,7 +121,7 @@ pub(super) async fn run_cached(
         let ended = executed.as_ref().ok().and_then(|(end, effects)| {
             Some(Ended { exit: end.exit?, log, effects: effects.clone() })
         });
-        if !Box::pin(step.store(ended)).await {
+        if !Box::pin(step.store(ended, cancel)).await {
             // Nothing has run. Start the step directly, so that it fails with the usual message.
             executed =
                 run_with_command_files(state, host.executor_mut(), plain, output, cancel).await;
@@ -144,7 +147,7 @@ fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScr
         runner_files: command_files.chain([file]).collect(),
         per_run: per_run_variables(state, resolved, &host.machine.environment, &command.env),
         command,
-        is_alone: host.machine.is_idle(),
+        is_alone: host.machine.is_idle() && state.spec.services.is_empty(),
         workspace: state.workspace.clone(),
         sockets: JobSockets::new(&host.machine, state.workspace),
         history: state.history.clone(),

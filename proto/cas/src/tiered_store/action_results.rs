@@ -75,7 +75,8 @@ impl TieredStore {
         Ok(found)
     }
 
-    /// Like [`ActionCache::find`](crate::ActionCache::find), for any backing tier.
+    /// Like [`ActionCache::find`](crate::ActionCache::find), for any backing tier. It reads the object
+    /// store even for a recently used entry, so it sees what other coordinators have written.
     pub(crate) async fn find(
         &self,
         scope: &str,
@@ -86,6 +87,9 @@ impl TieredStore {
             return off_thread(move || actions.find(&scope, wanted)).await;
         }
         let one = |action| async move {
+            if let Some(shared) = &self.shared {
+                shared.recent_results.remove(&(self.space(), scope.to_owned(), FUNCTION, action));
+            }
             let entry = Box::pin(self.get_action(scope, FUNCTION, &action)).await;
             entry.map(|entry| entry.filter(ActionEntry::is_small).map(|entry| (action, entry)))
         };

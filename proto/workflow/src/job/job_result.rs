@@ -112,8 +112,7 @@ pub struct StepResult {
     /// The class of the failure, which distinguishes a timeout from a user error.
     #[serde(default)]
     pub failure_class: Option<String>,
-    /// Only agents of earlier releases set this: the workspace files that a failed cached step's
-    /// output mentions but its `inputs` do not cover.
+    /// The workspace files outside `inputs` that a failed cached step looked for.
     #[serde(default)]
     pub undeclared: Vec<String>,
     /// Milliseconds since the Unix epoch.
