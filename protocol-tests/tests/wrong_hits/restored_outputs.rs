@@ -1,6 +1,7 @@
 //! Tests that the outputs stored in the cache and restored from it are exactly what the step
 //! produced.
 
+use steading_capabilities::skip;
 use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, cached};
 
 use super::{DEFAULT_SCENARIO, check};
@@ -191,5 +192,35 @@ fn step_is_cached_on_a_machine_without_user_namespaces() {
         steps: &cached("cat /srv/data > out.txt"),
         between: "echo two > /srv/data",
         then: Then::MayMiss,
+    });
+}
+
+#[test]
+fn changed_owners_are_restored() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.run_scenario(&CacheScenario {
+        steps: "
+- run: mkdir dir; echo > dir/new; chown -R 123:456 dir in.txt
+  x-steading: {cache: true}
+- run: stat -c '= %n %u:%g' dir dir/new in.txt",
+        ..DEFAULT_SCENARIO
+    });
+}
+
+#[test]
+fn step_that_sets_an_extended_attribute_is_not_cached() {
+    let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
+    let set = "python3 -c \"import os; os.setxattr('in.txt', 'user.mark', b'set')\"";
+    if !machine.sh(&format!("touch in.txt; {set} 2>&1 || true")).is_empty() {
+        return skip("xattr", "the file system has no extended attributes");
+    }
+    machine.run_scenario(&CacheScenario {
+        steps: &format!(
+            "- run: {set}
+  x-steading: {{cache: true}}
+- run: python3 -c \"import os; print('=', os.listxattr('in.txt'))\""
+        ),
+        then: Then::NeverCached,
+        ..DEFAULT_SCENARIO
     });
 }

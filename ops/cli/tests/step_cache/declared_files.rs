@@ -2,7 +2,7 @@
 
 use super::cases::Expect::Miss;
 use super::cases::{CASE, Case, check};
-use super::{run, write};
+use super::{run, run_with, write};
 use crate::support::TestDir;
 
 #[test]
@@ -22,6 +22,14 @@ fn step_sees_earlier_files_under_its_outputs() {
             step: "cp in site/index",
             check: "stat -c %a site; cat site/*",
             ..base
+        },
+        // The other name of the output is undone after the step.
+        Case {
+            name: "hard-link",
+            step: "mkdir deps; echo binary > deps/a; ln deps/a app",
+            cache: r#"{"inputs": [], "outputs": ["app"]}"#,
+            check: "cat app",
+            ..CASE
         },
         Case {
             name: "read",
@@ -76,4 +84,16 @@ fn input_pattern_that_matches_nothing_is_reported() {
     let place = TestDir::empty();
     write(&place, "- {run: echo > out, x-steading: {cache: {inputs: [web/src], outputs: [out]}}}");
     run(&place).assert_exit(0).assert_contains("`web/src`");
+}
+
+#[test]
+fn strict_applies_to_a_step_with_a_secret() {
+    let place = TestDir::empty();
+    write(
+        &place,
+        "- run: test -n '${{ secrets.S }}'; echo > out; echo > stray
+        x-steading: {cache: {inputs: [a.c], outputs: [out], strict: true}}",
+    );
+    let output = run_with(&place, &["--secret", "S=hunter22"]);
+    output.assert_exit(1).assert_contains("not in `outputs`: `stray`");
 }

@@ -106,21 +106,24 @@ fn network_setting_decides_about_outside_hosts() {
     std::thread::spawn(move || {
         server.incoming().flatten().for_each(|mut client| client.write_all(b"reply").unwrap());
     });
-    for (cache, reply, is_stored) in [
-        ("true", "reply", false),
-        ("{network: true}", "reply", true),
-        ("{network: false}", "nothing", true),
+    let port_text = port.to_string();
+    for (cache, env, reply, not_cached) in [
+        ("true", "", "reply", Some(port_text.as_str())),
+        ("{network: true}", "", "reply", None),
+        ("{network: false}", "", "nothing", None),
+        ("{network: false}", "T: '${{ secrets.S }}'", "nothing", Some("secret")),
     ] {
         let place = TestDir::empty();
         let steps = format!(
             "- run: echo got $(cat < /dev/tcp/host.steading.internal/{port} || echo nothing)
+        env: {{{env}}}
         x-steading: {{cache: {cache}}}"
         );
-        for is_hit in [false, is_stored] {
-            let Some(output) = run(&place, &steps, &[]) else { return };
+        for is_hit in [false, not_cached.is_none()] {
+            let Some(output) = run(&place, &steps, &["--secret", "S=hunter22"]) else { return };
             let output = output.assert_contains(&format!("a | got {reply}\n")).to_string();
             assert_eq!(output.contains("1 cached"), is_hit, "{cache}: {output}");
-            assert_eq!(is_not_cached(&output, &port.to_string()), !is_stored, "{cache}: {output}");
+            assert!(not_cached.is_none_or(|word| is_not_cached(&output, word)), "{output}");
         }
     }
 }

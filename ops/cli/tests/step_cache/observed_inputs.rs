@@ -125,11 +125,12 @@ fn step_misses_if_a_path_that_it_used_changes() {
             expect: Miss("the modification time of `doc` changed"),
             ..CASE
         },
+        // The order of one step's writes is keyed by that step's definition.
         Case {
             name: "ordered",
-            setup: "touch f1 f2; sleep 0.02; touch f$V",
+            setup: "touch f1 f2; sleep 0.02; touch f${{ vars.V }}",
             step: "if [ f1 -nt f2 ]; then echo current; else echo stale; fi > out",
-            expect: Miss("modification time"),
+            expect: Miss("the earlier step that wrote `f1` changed"),
             ..CASE
         },
         Case {
@@ -159,6 +160,13 @@ fn step_hits_if_only_unused_paths_change() {
             ..CASE
         },
         Case { name: "overwritten", setup: "echo $V > out", step: "echo new > out", ..CASE },
+        Case {
+            name: "moved-into",
+            setup: "echo code > file; mkdir dir; echo $V | tee dir/other > dir/new$V",
+            step: "mv file dir/",
+            check: "grep -r . dir | sort",
+            ..CASE
+        },
         // An installer records the time next to the tool, in a file that the tool does not read.
         Case {
             name: "installer",

@@ -46,11 +46,26 @@ fn hit_repeats_changes_inside_and_outside_the_workspace() {
             name: "write-through-hard-link",
             setup: "echo first > out",
             step: "ln out other; echo more >> other",
-            expect: NotCached("`out`"),
+            expect: NotCached(""),
             ..CASE
         },
         everywhere!("transient", "echo x > x; rm x; mkdir y; rmdir y"),
         everywhere!("through-link", "ln -s dir/sub link; echo x > link/x; rm link"),
+        Case {
+            name: "write-through-existing-hard-link",
+            setup: "echo first > out; ln out other",
+            step: "echo more >> other",
+            expect: NotCached("hard links"),
+            ..CASE
+        },
+        Case {
+            name: "private",
+            setup: "umask 077; echo token=abc > ~/.toolrc",
+            step: "echo color=on >> ~/.toolrc",
+            check: "cat ~/.toolrc",
+            expect: NotCached("`~/.toolrc`"),
+            ..CASE
+        },
         // A package manager fills a store in the home directory and links it into the workspace.
         Case {
             name: "store",

@@ -37,6 +37,14 @@ fn uncacheable_step_has_its_usual_effects() {
             expect: NotCached("running"),
             ..CASE
         },
+        // A hit would skip the time that the server needs to start.
+        Case {
+            name: "waits",
+            setup: "sleep 600 &> /dev/null &",
+            step: "sleep 0.1; echo waited > out",
+            expect: NotCached("an earlier step left running"),
+            ..CASE
+        },
         // A process of an earlier step changes a file after the cached step has read it.
         Case {
             name: "raced",

@@ -28,12 +28,19 @@ fn per_run_variable_is_in_the_key_only_if_it_is_named() {
     for (script, cache, printed) in [
         ("echo $GITHUB_REF_NAME", "true", "v2"),
         ("sh vendor/*/*", "true", "v2"),
+        (
+            "tr a-z A-Z < packed | sed s/ECHO/echo/ > $RUNNER_TEMP/s; sh $RUNNER_TEMP/s; rm $RUNNER_TEMP/s",
+            "true",
+            "v2",
+        ),
+        ("sh -c \"$COMMAND\"\n        env: {COMMAND: echo $GITHUB_REF_NAME}", "true", "v2"),
         (computed, "{env: [GITHUB_REF_NAME]}", "v2"),
         // The file that names the variable is not read.
         ("ls vendor > /dev/null; echo v1", "true", "v1"),
     ] {
         let place = TestDir::empty();
         place.write("src/vendor/banner/data.bin", "echo ${GITHUB_REF_NAME-snapshot}");
+        place.write("src/packed", "echo $github_ref_name\n");
         write(&place, &format!("- run: {script}\n        x-steading: {{cache: {cache}}}"));
         let run = |tag| run_with(&place, &["--ref", &format!("refs/tags/{tag}")]).assert_exit(0);
         run("v1").assert_contains("a | v1\n");
@@ -50,4 +57,16 @@ fn per_run_variable_is_in_the_key_only_if_it_is_named() {
 #[test]
 fn step_gets_the_same_variables_as_an_uncached_step() {
     check(&[Case { name: "names", step: "env | cut -d= -f1 | sort > out", ..CASE }]);
+}
+
+#[test]
+fn ignoring_the_event_variable_also_ignores_the_payload() {
+    let place = TestDir::empty();
+    write(
+        &place,
+        "- run: cat $GITHUB_EVENT_PATH > /dev/null; echo built > out
+        x-steading: {cache: {ignore: [GITHUB_EVENT_PATH]}}",
+    );
+    run_with(&place, &["--ref", "main"]).assert_exit(0);
+    run_with(&place, &["--ref", "topic"]).assert_exit(0).assert_contains("1 cached");
 }
