@@ -41,6 +41,7 @@ jobs:
           cache:
             inputs: [rg]
             outputs: [out/rg]
+            ignore: [/tmp/target, ~/.cargo/.global-cache]
 
       - name: Smoke test
         id: smoke
