@@ -446,7 +446,8 @@ mod tests {
         for spelling in all {
             let text = format!("a {} z", str::from_utf8(&spelling).unwrap());
             assert_eq!(large.mask(&text), "a *** z", "{text}");
-            let start = &text.as_bytes()[..text.len().min(2 + secret_encodings::SEARCHED_BYTES_MAX)];
+            let start =
+                &text.as_bytes()[..text.len().min(2 + secret_encodings::SEARCHED_BYTES_MAX)];
             assert_eq!(searches[0].finds_in(start), searches[1].finds_in(start), "{text}");
         }
         let (mut out, mut stream) = (Vec::new(), MaskStream::new(large.clone()));

@@ -4,14 +4,17 @@
 //! `/proc/net/tcp` walks the connection table of the whole machine. That file is only the fallback
 //! for kernels without the diagnostic modules.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::OnceLock;
 use std::{fs, io};
 
 use nix::libc;
 use parking_lot::Mutex;
 use steading_base::if_exists;
+use steading_base::off_thread;
 
 use super::addresses::HOST_LOOPBACK;
 use super::netlink::{Messages, Netlink};
@@ -53,6 +56,24 @@ pub(crate) struct Inspector {
     network: JobNetwork,
     /// The `sock_diag` socket, which is opened on first use. `None` if that failed.
     diagnostics: OnceLock<Option<Mutex<Netlink>>>,
+}
+
+impl JobNetwork {
+    /// Records the sockets that listen on the host's network now, if the job uses that network.
+    /// Call this before the job starts any process or container.
+    pub(crate) async fn remember_listeners(mut self) -> Self {
+        if self.is_own() {
+            return self;
+        }
+        let list = || {
+            let inspector = Inspector::new(Self::default());
+            let tcp = inspector.listeners(Transport::Tcp, None)?;
+            let udp = inspector.listeners(Transport::Udp, None)?;
+            io::Result::Ok(BTreeSet::from_iter(tcp.iter().chain(&udp).map(|it| it.inode)))
+        };
+        self.earlier_listeners = Arc::new(off_thread(list).await.unwrap_or_default());
+        self
+    }
 }
 
 impl Inspector {

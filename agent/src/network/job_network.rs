@@ -11,7 +11,6 @@ use tokio::sync::Mutex;
 
 use super::addresses::NAME_SERVERS;
 use super::context;
-use super::inspector::Inspector;
 use super::loopback_urls::{self, Route};
 use super::name_files::{DNS_PORT, NameFiles};
 use super::relay::{Forward, Transport};
@@ -25,7 +24,7 @@ use crate::exec::isolation::Namespaces;
 pub struct JobNetwork {
     own: Option<Arc<OwnNetwork>>,
     /// The inodes that [`Self::remember_listeners`] has recorded.
-    earlier_listeners: Arc<BTreeSet<u64>>,
+    pub(super) earlier_listeners: Arc<BTreeSet<u64>>,
 }
 
 #[derive(Debug)]
@@ -46,21 +45,6 @@ impl JobNetwork {
     /// Returns the ID of a process in the job's own network.
     pub(crate) fn init(&self) -> Option<u32> {
         self.own.as_ref().map(|own| own.namespaces.init())
-    }
-
-    /// Records the sockets that listen on the host's network now, if the job uses that network.
-    /// Call this before the job starts any process or container.
-    pub(crate) async fn remember_listeners(self) -> Self {
-        if self.is_own() {
-            return self;
-        }
-        let list = || {
-            let inspector = Inspector::new(Self::default());
-            let tcp = inspector.listeners(Transport::Tcp, None)?;
-            let udp = inspector.listeners(Transport::Udp, None)?;
-            io::Result::Ok(BTreeSet::from_iter(tcp.iter().chain(&udp).map(|it| it.inode)))
-        };
-        Self { earlier_listeners: Arc::new(off_thread(list).await.unwrap_or_default()), ..self }
     }
 
     /// Whether the socket with this inode is known to have listened before the job started.

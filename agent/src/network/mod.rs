@@ -39,7 +39,6 @@ use job_owners::JobOwners;
 use name_files::NameFiles;
 pub(crate) use relay::{Forward, Transport};
 use routing::Routing;
-pub(crate) use routing::enable_loopback;
 use user_mode::{RunningStack, Stack};
 use veth::Veth;
 

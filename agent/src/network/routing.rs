@@ -238,11 +238,6 @@ impl Routing {
     }
 }
 
-/// Brings up the loopback interface of this process's network namespace.
-pub(crate) fn enable_loopback() -> io::Result<()> {
-    Routing::of_host()?.enable(LOOPBACK)
-}
-
 fn header(index: u32) -> Ifinfomsg {
     Ifinfomsg { ifi_index: index as i32, ..Ifinfomsg::default() }
 }

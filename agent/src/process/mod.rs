@@ -206,6 +206,16 @@ impl fmt::Display for OutOfMemory {
     }
 }
 
+/// The unparsed contents of a step's command files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SideEffects {
+    pub(crate) output: Vec<u8>,
+    pub(crate) env: Vec<u8>,
+    pub(crate) path: Vec<u8>,
+    pub(crate) state: Vec<u8>,
+    pub(crate) summary: Vec<u8>,
+}
+
 /// Standard output or standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stream {

@@ -12,7 +12,7 @@ use steading_workflow::job::{JobResult, StepResult};
 
 use super::output::CommandResults;
 use crate::process::Exit;
-use crate::runner::command_files::SideEffects;
+use crate::process::SideEffects;
 
 /// The result of one step.
 #[derive(Debug)]

@@ -11,11 +11,12 @@ use steading_cas::fs::name_encoding::to_os_name;
 use steading_cas::{HoleSkippingReader, Store, StoreError};
 use steading_model::{Digest, DigestFunction};
 
-use super::comparison::{Comparison, Difference, unreadable};
+use super::comparison::{Comparison, unreadable};
 use super::history::{SECOND_NS, is_whole_second, now_ns, whole_second};
 use super::inspector::Inspector;
 use super::job_files::{Stat, changed_meanwhile};
 use super::manifest::{Change, Entry, Extent, Manifest, Owner, PACKED_BYTES_MAX, Time};
+use super::path_tree::Difference;
 use super::trace::{Observed, Usage, UsedPath};
 use super::{in_parallel, short};
 

@@ -11,7 +11,7 @@ use super::digest_memo::Contents;
 use super::in_parallel;
 use super::inspector::Inspector;
 use super::job_files::{Stat, State, changed_meanwhile, join};
-use super::path_tree::{Node, NodeId, PathTree, ROOT};
+use super::path_tree::{Difference, Node, NodeId, PathTree, ROOT};
 use super::selection::Selection;
 use super::trace::{Observed, Usage, UsedPath};
 
@@ -32,19 +32,6 @@ pub(super) struct Comparison {
     pub(super) unscanned: Vec<String>,
     /// The paths that the step depends on, with their nodes and their current state.
     inputs: Vec<(String, NodeId, State)>,
-}
-
-/// A path that the step has changed.
-#[derive(Debug)]
-pub(super) struct Difference {
-    pub(super) path: String,
-    pub(super) node: NodeId,
-    pub(super) before: State,
-    pub(super) after: State,
-    /// Only the mode, the owner or the times have changed.
-    pub(super) is_attributes_only: bool,
-    /// False if `outputs` does not select the change, so that it is undone.
-    pub(super) is_kept: bool,
 }
 
 /// What happened at or below a path.

@@ -15,8 +15,7 @@ use steading_observe::Address;
 
 use crate::exec::process_tree::descendants;
 use crate::exec::workspace::Workspace;
-use crate::network::{Inspector, Listener, Location, Transport};
-use crate::runner::MachineExecutor;
+use crate::network::{Inspector, JobNetwork, Listener, Location, Transport};
 
 /// Maximum number of addresses whose peers are remembered for one step.
 const KNOWN_MAX: usize = 1 << 16;
@@ -56,10 +55,10 @@ pub(super) struct Contacts {
 }
 
 impl JobSockets {
-    pub(crate) fn new(machine: &MachineExecutor<'_>, workspace: &Workspace) -> Self {
+    pub(crate) fn new(network: JobNetwork, supervisor: Option<u32>, workspace: &Workspace) -> Self {
         Self {
-            inspector: Arc::new(Inspector::new(machine.network.clone())),
-            supervisor: machine.supervisor.id(),
+            inspector: Arc::new(Inspector::new(network)),
+            supervisor,
             init: workspace.namespaces().map(|namespaces| namespaces.init()),
         }
     }
@@ -218,7 +217,6 @@ mod tests {
     use socket2::{Domain, Socket, Type};
 
     use super::*;
-    use crate::network::JobNetwork;
 
     const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 

@@ -1,6 +1,7 @@
 //! The conditions for storing a result that can be checked only after the step has ended.
 
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 
 use steading_cas::fs::name_encoding::to_os_name;
 
@@ -19,18 +20,24 @@ pub(super) fn check_execution(
     inspector: &Inspector,
     recorder: &Recorder,
     comparison: &Comparison,
-    Ended { exit, log, effects }: &Ended,
+    Ended { exit, log, log_files, effects }: &Ended,
     scanner: &SecretScanner,
 ) -> Result<(), Uncacheable> {
     let (request, places) = (&inspector.request, &inspector.places);
     let mut texts = command_files(effects).into_iter().chain(log.as_deref());
     let has_no_files = comparison.differences.iter().all(|it| it.after.is_dir());
+    let is_gone = |file: &String| {
+        let path = inspector.files.canonical(&Path::new(&places.workspace).join(file));
+        !inspector.files.state(&path).is_ok_and(|state| state.stat().is_some())
+    };
     let reason = if log.is_none() {
         format!("the step's log exceeds {} MiB", LOG_BYTES_MAX >> 20)
     } else if let Some(path) = &comparison.interference {
         format!("another process changed {} while the step ran", places.display(path))
     } else if let Some(path) = &comparison.new_attributes {
         format!("the step set extended attributes on {}", places.display(path))
+    } else if log_files.iter().any(is_gone) {
+        "the step used a problem matcher whose file no longer exists".to_owned()
     } else if exit.out_of_memory.is_some() || exit.out_of_processes.is_some() {
         "the step ran out of memory or processes".to_owned()
     } else if (recorder.sees_processes || recorder.has_slept) && !request.is_alone {

@@ -18,10 +18,11 @@ use steading_observe::{Finished, Program, Session};
 use tokio_util::sync::CancellationToken;
 
 use super::capture::capture;
-use super::comparison::{Comparison, Difference};
+use super::comparison::Comparison;
 use super::eligibility::{check_execution, check_inputs};
 use super::entries::Publication;
 use super::inspector::Inspector;
+use super::path_tree::Difference;
 use super::recorder::Recorder;
 use super::selection::Selection;
 use super::stored_result::StepResult;
@@ -167,7 +168,7 @@ impl Record {
         drop(observed);
         let trace = to_json(&Trace { set, summaries: snapshot.summaries });
         let trace = store.put(DigestFunction::Blake3, &trace).map_err(|it| cannot_store(&it))?;
-        let Ended { exit, log, effects } = ended;
+        let Ended { exit, log, effects, .. } = ended;
         let (exit_code, log) = (exit.code.unwrap_or_default(), log.unwrap_or_default().into());
         let result = StepResult { exit_code, log, effects, manifest };
         let saved = result.save(store, &contents, (agent, took))?;

@@ -51,14 +51,11 @@ impl History {
     /// step's files are newer than all existing files.
     pub async fn begin(&mut self, fingerprint: [u8; 32], runs_processes: bool) {
         let last_ns = self.steps.last().map(|step| step.since_ns);
-        let mut since_ns = if last_ns.is_none() { file_clock_ns() } else { now_ns() };
-        self.is_unreliable |= last_ns.is_some_and(|last_ns| since_ns < last_ns);
-        if last_ns.is_some() || runs_processes {
-            match tick_after(since_ns).await {
-                Some(tick_ns) => since_ns = tick_ns,
-                None => self.is_unreliable = true,
-            }
-        }
+        let now_ns = now_ns();
+        self.is_unreliable |= last_ns.is_some_and(|last_ns| now_ns < last_ns);
+        let tick_ns = tick_after(now_ns).await;
+        self.is_unreliable |= tick_ns.is_none();
+        let since_ns = tick_ns.unwrap_or(now_ns);
         self.steps.push(Step { since_ns, fingerprint, runs_processes });
     }
 

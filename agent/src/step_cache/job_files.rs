@@ -30,6 +30,9 @@ use crate::util::clock::nanoseconds;
 /// Linux's limit on the value of an extended attribute, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
+/// How far a removal descends below its starting point, in bytes of the path.
+const REMOVED_PATH_BYTES_MAX: usize = 512;
+
 /// A job's root directory and user.
 #[derive(Debug)]
 pub(super) struct JobFiles {
@@ -219,14 +222,27 @@ impl JobFiles {
         })
     }
 
-    /// Removes whatever is at `path`, including read-only directories.
+    /// Removes whatever is at `path`, including read-only and very deep directories.
     pub(super) fn remove(&self, path: &str) -> io::Result<()> {
+        let mut pending = vec![path.to_owned()];
+        while let Some(next) = pending.pop() {
+            self.remove_tree(&next, split(path).0, &mut pending)?;
+        }
+        Ok(())
+    }
+
+    /// Moves a directory whose path is getting too long to `top`, and adds it to `pending`.
+    fn remove_tree(&self, path: &str, top: &str, pending: &mut Vec<String>) -> io::Result<()> {
         let Some(kind) = self.state(path)?.kind() else { return Ok(()) };
         let mut flags = AtFlags::empty();
         if kind.is_dir() {
             let _ = self.set_mode(path, 0o700);
+            if path.len() > top.len() + REMOVED_PATH_BYTES_MAX {
+                let moved = unused_name(top);
+                return self.rename(path, &moved).map(|()| pending.push(moved));
+            }
             for (name, _) in self.list(path)?.unwrap_or_default() {
-                self.remove(&join(path, &name))?;
+                self.remove_tree(&join(path, &name), top, pending)?;
             }
             flags = AtFlags::REMOVEDIR;
         }
@@ -324,6 +340,11 @@ impl From<&rustix::fs::Stat> for Stat {
 
 pub(super) fn join(dir: &str, name: &str) -> String {
     [dir.trim_end_matches('/'), "/", name].concat()
+}
+
+/// Returns a random path in `dir`.
+pub(super) fn unused_name(dir: &str) -> String {
+    join(dir, &format!(".steading-{:x}", steading_base::random()))
 }
 
 /// Splits a path into its directory and its name.

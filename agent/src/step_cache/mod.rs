@@ -83,8 +83,7 @@ pub use uploads::Uploads;
 
 use crate::exec::workspace::Workspace;
 use crate::mask::Secrets;
-use crate::process::{Command, Exit};
-use crate::runner::command_files::SideEffects;
+use crate::process::{Command, Exit, SideEffects};
 
 /// How long a request is retried while the coordinators are unreachable. The job cannot finish
 /// without them anyway.
@@ -145,6 +144,8 @@ pub(crate) struct Ended {
     pub(crate) exit: Exit,
     /// `None` if the log is too large to store.
     pub(crate) log: Option<Vec<u8>>,
+    /// The files that workflow commands in the log refer to. A hit reads them again.
+    pub(crate) log_files: BTreeSet<String>,
     pub(crate) effects: SideEffects,
 }
 

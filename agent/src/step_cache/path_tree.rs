@@ -61,6 +61,19 @@ pub(super) struct Node {
     pub(super) is_complete: bool,
 }
 
+/// A path that the step has changed.
+#[derive(Debug)]
+pub(super) struct Difference {
+    pub(super) path: String,
+    pub(super) node: NodeId,
+    pub(super) before: State,
+    pub(super) after: State,
+    /// Only the mode, the owner or the times have changed.
+    pub(super) is_attributes_only: bool,
+    /// False if `outputs` does not select the change, so that it is undone.
+    pub(super) is_kept: bool,
+}
+
 /// Where a path leads.
 #[derive(Debug)]
 pub(super) enum Resolved {

@@ -14,7 +14,7 @@ use steading_cas::fs::sparse_files;
 
 use super::history::{now_ns, whole_second};
 use super::in_parallel;
-use super::job_files::{JobFiles, Stat, below, join, split, timestamps};
+use super::job_files::{JobFiles, Stat, below, split, timestamps, unused_name};
 use super::manifest::{Change, Entry, Extent, PACKED_BYTES_MAX, Time};
 
 /// The permission bits of a mode.
@@ -119,8 +119,7 @@ impl<'a> Journal<'a> {
             self.parents.insert(parent, self.files.state(parent)?.stat().map(|it| it.modified));
         }
         let exists = self.files.state(path)?.stat().is_some();
-        let backup =
-            exists.then(|| join(parent, &format!(".steading-{:x}", steading_base::random())));
+        let backup = exists.then(|| unused_name(parent));
         if let Some(backup) = &backup {
             self.files.rename(path, backup)?;
         }

@@ -13,11 +13,10 @@ use steading_cas::remove_tree;
 use steading_cas::tree::{DEPTH_MAX, Patterns};
 
 use super::Uncacheable;
-use super::comparison::Difference;
 use super::inspector::Inspector;
 use super::job_files::{JobFiles, below, join, split};
 use super::manifest::{Change, Entry, Extent, Time};
-use super::path_tree::{NodeId, PathTree};
+use super::path_tree::{Difference, NodeId, PathTree};
 use super::restore::restore;
 use crate::util::paths::normalize;
 

@@ -16,7 +16,7 @@ use steading_proto::{blob_digest, reapi, reapi_digest};
 
 use super::manifest::Manifest;
 use super::{cannot_store, to_json};
-use crate::runner::command_files::SideEffects;
+use crate::process::SideEffects;
 
 const MANIFEST: &str = "manifest";
 const COMMAND_FILES: [&str; 5] = ["output", "env", "path", "state", "summary"];

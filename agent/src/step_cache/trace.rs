@@ -245,17 +245,18 @@ fn times(inspector: &Inspector, paths: &[UsedPath], observed: &[Observed]) -> Ve
 
 fn stamp(inspector: &Inspector, path: &str, stat: &Stat) -> Stamp {
     let (history, places) = (&inspector.request.history, &inspector.places);
+    // Nearly every step changes the job's top directories, and other jobs may share some of them.
+    let is_dir = stat.kind().is_dir();
+    if is_dir && places.in_workspace(path).is_none() && history.contains(stat.modified, i64::MAX) {
+        return Stamp::Unkeyed;
+    }
     let changed_by = history.step_at(stat.changed);
     if !history.contains(stat.modified, history.step_start_ns()) || history.is_unreliable {
         let is_deliberate = changed_by.is_some() && places.belongs_to_job(path)
             || stat.is_file() && places.is_in_shared_home(path);
         return if is_deliberate { Stamp::Exact(stat.modified) } else { Stamp::Unkeyed };
     }
-    // Nearly every step examines and changes the job's top directories.
-    let is_dir = stat.kind().is_dir();
-    if is_dir && places.in_workspace(path).is_none() {
-        return Stamp::Unkeyed;
-    }
+
     // A rounded time falls into an earlier step by chance.
     let is_rounded = is_whole_second(stat.modified);
     let written_by = if is_rounded { changed_by } else { history.step_at(stat.modified) };

@@ -5,7 +5,6 @@
 
 use std::any::Any;
 
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
 
 type Boxed = Box<dyn Any + Send>;
@@ -36,18 +35,6 @@ pub fn off_thread<T: Send + 'static>(
     or_panic(Box::new(|| Box::new(work())))
 }
 
-/// Like [`off_thread`], but runs `work` on the current thread, after moving that thread's other
-/// tokio tasks to another thread.
-///
-/// A series of short calls then needs one thread switch in total instead of two per call. Other
-/// futures in the calling task make no progress until `work` returns.
-pub async fn in_place<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-        _ => off_thread(work).await,
-    }
-}
-
 async fn or_error<T: 'static>(work: Work) -> Result<T, Panicked> {
     spawn(work).await.map(unbox).map_err(|_| Panicked)
 }
@@ -72,32 +59,13 @@ fn unbox<T: 'static>(result: Boxed) -> T {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use tokio::task::JoinSet;
-
     use super::*;
 
     #[tokio::test]
     async fn blocking_work_returns_its_result_or_reports_a_panic() {
         assert_eq!(blocking(|| 7).await.unwrap(), 7);
         assert_eq!(off_thread(|| "seven").await, "seven");
-        assert_eq!(in_place(|| 7).await, 7, "in a runtime of one thread");
         assert!(blocking::<()>(|| panic!("on purpose")).await.is_err());
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn work_in_place_keeps_its_thread_while_other_tasks_go_on() {
-        let task = async {
-            let (here, (sender, receiver)) =
-                (std::thread::current().id(), std::sync::mpsc::sync_channel(1));
-            let _other = JoinSet::from_iter([async move { sender.send(()) }]);
-            let work = move || {
-                (receiver.recv_timeout(Duration::from_secs(60)), std::thread::current().id())
-            };
-            assert_eq!(in_place(work).await, (Ok(()), here));
-        };
-        JoinSet::from_iter([task]).join_all().await;
     }
 
     #[tokio::test]

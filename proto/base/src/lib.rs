@@ -10,7 +10,7 @@ mod optional_future;
 mod random;
 
 pub use backoff::Backoff;
-pub use blocking::{Panicked, blocking, in_place, off_thread};
+pub use blocking::{Panicked, blocking, off_thread};
 pub use clock::{now_ms, since_epoch};
 pub use error_chain::{causes, format_error_chain};
 pub use files::{

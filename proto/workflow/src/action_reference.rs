@@ -297,6 +297,29 @@ fn is_git_reference(name: &str) -> bool {
         && name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'))
 }
 
+/// Resolves the reference `workflow`, found in `file`, to a key of `CalledWorkflows`: a repository
+/// path or `OWNER/REPO/PATH@REF`. Returns `None` if the reference is invalid.
+pub(crate) fn resolve_workflow(file: &str, workflow: &str) -> Option<String> {
+    let own = workflow.strip_prefix("./").or_else(|| workflow.strip_prefix("$/"));
+    let path = match own {
+        Some(path) => path,
+        None => {
+            let remote: RemoteAction = workflow.parse().ok()?;
+            return is_yaml(&remote.path).then(|| remote.to_string());
+        }
+    };
+    let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+    if !is_yaml(path) || parts.iter().any(|part| matches!(*part, "." | "..")) {
+        return None;
+    }
+    // Inside a workflow from another repository, a local path refers to that repository at the same
+    // ref.
+    match file.parse::<RemoteAction>() {
+        Ok(caller) => Some(RemoteAction { path: parts.join("/"), ..caller }.to_string()),
+        Err(_) => Some(parts.join("/")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

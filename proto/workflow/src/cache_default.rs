@@ -5,16 +5,7 @@
 
 use crate::job::credentials::reads_secret;
 use crate::job::{CacheSpec, StepKind, StepSpec};
-use crate::workflow::{Job, Pipeline};
-
-/// The `cache` setting of a job or a workflow.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CacheDefault {
-    /// `cache: false`, which discards the default of the enclosing workflow or calling job.
-    Off,
-    /// `cache: true`, or a mapping with `ignore`, `env` and `network`.
-    On(Box<CacheSpec>),
-}
+use crate::workflow::{CacheDefault, Job, Pipeline};
 
 impl Pipeline {
     /// Implements `--cache`: sets `cache: true`, unless the workflow has its own setting.

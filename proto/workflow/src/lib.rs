@@ -29,7 +29,6 @@ pub mod action {
 }
 
 pub use action_reference::{LockedCommits, is_yaml};
-pub use cache_default::CacheDefault;
 pub use diagnostic::Diagnostic;
 pub use event::cache_refs;
 pub use job::stored_spec::{SharedValue, StoredSpec, StoredSpecError};
@@ -40,6 +39,7 @@ pub use parse::{
     yaml_to_json_strings,
 };
 pub use permissions::{CacheMode, ID_TOKEN, Level, Permissions};
+pub use workflow::CacheDefault;
 pub use workflow::{
     Call, CallSecrets, Concurrency, Container, Defaults, Environment, EventFilter, Input,
     InputKind, Job, Need, Node, Pipeline, RunsOn, Strategy, Trigger,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use steading_model::{Resources, Spot};
 
 use crate::action_reference::LockedCommits;
-use crate::cache_default::CacheDefault;
 use crate::expression::Value;
 use crate::expression::template::has_expression;
 use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
@@ -349,4 +348,13 @@ pub enum Node {
     /// A mapping in file order. Keys may contain expressions, and `${{ insert }}` expands to the
     /// members of its value.
     Mapping(Vec<(Text, Node)>, Text),
+}
+
+/// The `cache` setting of a job or a workflow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CacheDefault {
+    /// `cache: false`, which discards the default of the enclosing workflow or calling job.
+    Off,
+    /// `cache: true`, or a mapping with `ignore`, `env` and `network`.
+    On(Box<crate::job::CacheSpec>),
 }

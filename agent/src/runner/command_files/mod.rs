@@ -9,6 +9,7 @@ use std::io;
 use steading_model::limits::SUMMARY_BYTES_MAX;
 
 use crate::exec::workspace::Workspace;
+use crate::process::SideEffects;
 use parse::{parse_entries, prepend_path};
 
 /// For each command file: its environment variable, its member of the `github` context, and its
@@ -20,16 +21,6 @@ pub(super) const COMMAND_FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_STATE", "state", "save_state"),
     ("GITHUB_STEP_SUMMARY", "step_summary", "step_summary"),
 ];
-
-/// The unparsed contents of a step's command files.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SideEffects {
-    pub(crate) output: Vec<u8>,
-    pub(crate) env: Vec<u8>,
-    pub(crate) path: Vec<u8>,
-    pub(crate) state: Vec<u8>,
-    pub(crate) summary: Vec<u8>,
-}
 
 /// Creates the empty command files for a step.
 pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {

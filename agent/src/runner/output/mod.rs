@@ -1,6 +1,8 @@
 //! Processes a step's output: executes workflow commands, masks secrets and logs the remaining
 //! text. The stored output of a cached step is replayed through the same code.
 
+use std::collections::BTreeSet;
+
 use steading_model::limits::truncate_utf8;
 use steading_workflow::job::{Annotation, add_annotation};
 
@@ -63,6 +65,8 @@ pub(super) struct StepOutput {
     /// once.
     warned: bool,
     problems: ProblemScanner,
+    /// The files that `add-matcher` and `remove-matcher` commands have read.
+    matcher_files: BTreeSet<String>,
 }
 
 impl StepOutput {
@@ -81,6 +85,7 @@ impl StepOutput {
             output_bytes: 0,
             warned: false,
             problems: ProblemScanner::default(),
+            matcher_files: BTreeSet::new(),
         }
     }
 
@@ -88,6 +93,10 @@ impl StepOutput {
     #[must_use]
     pub(super) fn with_problem_scanner(self, problems: ProblemScanner) -> Self {
         Self { problems, ..self }
+    }
+
+    pub(super) fn matcher_files(&self) -> &BTreeSet<String> {
+        &self.matcher_files
     }
 
     /// Enables or disables the deprecated `set-env` and `add-path` commands.
@@ -195,8 +204,10 @@ impl StepOutput {
                 self.problems.remove(command.property("owner").unwrap_or_default());
             }
             name @ ("add-matcher" | "remove-matcher") => {
-                if let Err(error) = self.problems.read_file(&command.data, name == "add-matcher") {
-                    self.warning(&format!("{name} {}: {error}", command.data.trim()));
+                let file = command.data.trim();
+                match self.problems.read_file(file, name == "add-matcher") {
+                    Ok(()) => drop(self.matcher_files.insert(file.to_owned())),
+                    Err(error) => self.warning(&format!("{name} {file}: {error}")),
                 }
             }
             "group" | "endgroup" => self.line_of(stream, &command.name, &command.data),

@@ -3,8 +3,8 @@
 use Stream::{Err, Out};
 
 use super::*;
+use crate::process::SideEffects;
 use crate::runner::command_files::Effects;
-use crate::runner::command_files::SideEffects;
 
 #[test]
 fn commands_produce_the_expected_log_and_results() {

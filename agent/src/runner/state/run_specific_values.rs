@@ -9,7 +9,6 @@ use steading_workflow::job::{StepSpec, Text};
 use super::{JobState, is_expression};
 use crate::actions::runtime_api::URL_VARIABLES;
 use crate::process::TRACKING_VARIABLE;
-use crate::runner::step_context::ResolvedStep;
 
 /// Members of the `github` context that differ between runs of the same source.
 const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
@@ -78,20 +77,22 @@ pub(crate) fn run_specific_variables(state: &JobState<'_>, step: &StepSpec) -> B
 }
 
 /// Returns the names of the variables in `env`, a step's complete environment, that may differ
-/// between commits, refs or runs. `machine` is the base environment of the job's steps.
+/// between commits, refs or runs. `workflow` and `machine` hold the variables that come from the
+/// workflow and from the agent's machine.
 pub(crate) fn per_run_variables(
     state: &JobState<'_>,
-    resolved: &ResolvedStep<'_>,
+    step: &StepSpec,
+    workflow: &BTreeMap<String, String>,
     machine: &BTreeMap<String, String>,
     env: &[(String, String)],
 ) -> BTreeSet<String> {
-    let is_per_run = |(name, value): &&(String, String)| match resolved.env.get(name) {
+    let is_per_run = |(name, value): &&(String, String)| match workflow.get(name) {
         Some(own) if own == value => false,
         _ if machine.get(name) == Some(value) => PER_JOB_MACHINE_VARIABLES.contains(&name.as_str()),
         _ => !STABLE_RUNNER_VARIABLES.iter().any(|prefix| name.starts_with(prefix)),
     };
     let names = env.iter().filter(is_per_run).map(|(name, _)| name.clone());
-    names.chain(run_specific_variables(state, resolved.step)).collect()
+    names.chain(run_specific_variables(state, step)).collect()
 }
 
 /// Returns the contexts without the members of `github` that identify the run or its source, and

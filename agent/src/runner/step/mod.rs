@@ -14,7 +14,7 @@ use steading_workflow::expression::Contexts;
 use steading_workflow::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
-use super::command_files::{Effects, SideEffects};
+use super::command_files::Effects;
 use super::outcome::{Executed, StepEnd};
 use super::output::StepOutput;
 use super::state::run_specific_values::{contains_commit, in_any_run, run_specific_variables};
@@ -22,7 +22,7 @@ use super::state::{JobState, is_expression, path_text};
 use super::step_context::shell::Shell;
 use super::step_context::{ActionCall, Program, ResolvedStep, Script, StepContext, environment};
 use super::{Host, builtin};
-use crate::process::Exit;
+use crate::process::{Exit, SideEffects};
 use cache_proxy::{start_cache_proxy_if_needed, stop_writes_for_token};
 use process::{io_failure, run_process, step_command};
 use side_effect_guard::wait_for_record;

@@ -9,8 +9,8 @@ use steading_workflow::job::CacheSpec;
 
 use super::process::run_with_command_files;
 use crate::cache_proxy::JobCacheProxy;
-use crate::process::{Command, Exit, OutputSink as _, Stream};
-use crate::runner::command_files::{COMMAND_FILES, SideEffects};
+use crate::process::{Command, Exit, OutputSink as _, SideEffects, Stream};
+use crate::runner::command_files::COMMAND_FILES;
 use crate::runner::executor::Executor as _;
 use crate::runner::outcome::{Executed, StepEnd, result_of_exit};
 use crate::runner::output::StepOutput;
@@ -118,8 +118,9 @@ pub(super) async fn run_cached(
         let mut executed =
             run_with_command_files(state, host.executor_mut(), command, &mut tee, cancel).await;
         let log = tee.finish();
+        let log_files = output.matcher_files().clone();
         let ended = executed.as_ref().ok().and_then(|(end, effects)| {
-            Some(Ended { exit: end.exit?, log, effects: effects.clone() })
+            Some(Ended { exit: end.exit?, log, log_files, effects: effects.clone() })
         });
         if !Box::pin(step.store(ended, cancel)).await {
             // Nothing has run. Start the step directly, so that it fails with the usual message.
@@ -145,11 +146,21 @@ fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScr
         spec,
         script: text,
         runner_files: command_files.chain([file]).collect(),
-        per_run: per_run_variables(state, resolved, &host.machine.environment, &command.env),
+        per_run: per_run_variables(
+            state,
+            resolved.step,
+            &resolved.env,
+            &host.machine.environment,
+            &command.env,
+        ),
         command,
         is_alone: host.machine.is_idle() && state.spec.services.is_empty(),
         workspace: state.workspace.clone(),
-        sockets: JobSockets::new(&host.machine, state.workspace),
+        sockets: JobSockets::new(
+            host.machine.network.clone(),
+            host.machine.supervisor.id(),
+            state.workspace,
+        ),
         history: state.history.clone(),
         secrets: state.secrets.clone(),
         scopes: Scopes { mode: state.spec.cache_mode, ..host.cache.scopes.clone() },

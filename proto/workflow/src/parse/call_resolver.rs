@@ -12,6 +12,7 @@ use super::sections::workflow_call::{self, error_at};
 use super::yaml::SourcePosition;
 use super::{CalledWorkflows, read_file, tree};
 use crate::Diagnostic;
+use crate::action_reference::resolve_workflow;
 use crate::job::Text;
 use crate::permissions::Permissions;
 use crate::workflow::{Call, Job, Pipeline};
@@ -30,7 +31,7 @@ pub fn calls(file: &str, text: &[u8]) -> Vec<String> {
     let Ok(Some(root)) = tree(file, text) else { return Vec::new() };
     let jobs = root.member("jobs").map(super::yaml::Node::members).unwrap_or_default();
     let uses = jobs.iter().filter_map(|(_, job)| job.member("uses")?.text());
-    uses.filter_map(|workflow| workflow_call::resolve(file, &workflow)).collect()
+    uses.filter_map(|workflow| resolve_workflow(file, &workflow)).collect()
 }
 
 /// Uses `text_of` to load the lock files and every workflow that `file` calls, directly or
@@ -124,7 +125,7 @@ impl<'a> CallResolver<'a> {
                 size.jobs += 1;
                 continue;
             };
-            let name = workflow_call::resolve(&file, &call.workflow.value).unwrap_or_default();
+            let name = resolve_workflow(&file, &call.workflow.value).unwrap_or_default();
             if !self.require_remote && name.contains('@') && !self.texts.contains_key(&name) {
                 let message = format!("called workflow `{}` was not checked", call.workflow.value);
                 let hint = "a workflow in another repository is only fetched for a run".to_owned();
@@ -164,7 +165,7 @@ impl<'a> CallResolver<'a> {
             Err(vec![error_at(caller, workflow, message, Some(hint.to_owned()))])
         };
         let written = &workflow.value;
-        let name = workflow_call::resolve(caller, written).unwrap_or_default();
+        let name = resolve_workflow(caller, written).unwrap_or_default();
         if let Some(known) = self.known.get(&name) {
             return Ok(known.clone());
         }

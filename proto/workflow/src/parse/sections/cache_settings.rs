@@ -2,7 +2,6 @@
 
 use steading_model::parse_duration_s;
 
-use crate::cache_default::CacheDefault;
 use crate::expression::Value;
 use crate::glob::PATTERN_CHARS_MAX;
 use crate::job::credentials::reads_secret;
@@ -10,6 +9,7 @@ use crate::job::{CacheSpec, StepKind};
 use crate::parse::node_reader::{CACHE_KEYS, Fields, Reader};
 use crate::parse::parsed_job::ParsedJob;
 use crate::parse::yaml::{Kind, Node, SourcePosition};
+use crate::workflow::CacheDefault;
 use crate::workflow::Pipeline;
 
 /// Default lifetime, in seconds, of the cached result of a step that uses the network.

@@ -6,8 +6,8 @@ use steading_model::limits::PRIORITY_MAX;
 use steading_model::parse_duration_s;
 use steading_model::{Resources, Spot};
 
-use super::{cache_settings, workflow_call};
-use crate::action_reference::is_yaml;
+use super::cache_settings;
+use crate::action_reference::{is_yaml, resolve_workflow};
 use crate::expression::fold_case;
 use crate::parse::allowed_contexts;
 use crate::parse::node_reader::{Fields, Reader};
@@ -367,7 +367,7 @@ fn overlay_job(
     apply_job_fields(reader, &fields, job);
     let Some(steps) = fields.get("steps") else { return };
     if let Some(call) = &job.job.call {
-        let called = workflow_call::resolve(file, &call.workflow.value).unwrap_or_default();
+        let called = resolve_workflow(file, &call.workflow.value).unwrap_or_default();
         reader.error_with_hint(
             fields.key_place("steps").unwrap_or(steps.place),
             format!("job `{name}` calls a workflow and has no steps of its own"),

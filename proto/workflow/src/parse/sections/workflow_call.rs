@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::step;
 use crate::Diagnostic;
-use crate::action_reference::{RemoteAction, is_yaml};
+use crate::action_reference::resolve_workflow;
 use crate::expression::fold_case;
 use crate::expression::template::has_expression;
 use crate::job::Text;
@@ -19,7 +19,7 @@ use crate::workflow::{Call, CallSecrets, Input, InputKind, Pipeline};
 pub(crate) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
     let node = fields.get("uses")?;
     let workflow = reader.non_empty_literal(node, "`uses`")?;
-    if resolve("", &workflow).is_none() {
+    if resolve_workflow("", &workflow).is_none() {
         let hint = "expected `./.github/workflows/FILE.yml` or `{org}/{repo}/PATH/FILE.yml@ref`";
         reader.error_with_hint(
             node.place,
@@ -58,29 +58,6 @@ fn given(
         reader.expression_not_allowed(node.place);
     }
     entries
-}
-
-/// Resolves the reference `workflow`, found in `file`, to a key of `CalledWorkflows`: a repository
-/// path or `OWNER/REPO/PATH@REF`. Returns `None` if the reference is invalid.
-pub(crate) fn resolve(file: &str, workflow: &str) -> Option<String> {
-    let own = workflow.strip_prefix("./").or_else(|| workflow.strip_prefix("$/"));
-    let path = match own {
-        Some(path) => path,
-        None => {
-            let remote: RemoteAction = workflow.parse().ok()?;
-            return is_yaml(&remote.path).then(|| remote.to_string());
-        }
-    };
-    let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    if !is_yaml(path) || parts.iter().any(|part| matches!(*part, "." | "..")) {
-        return None;
-    }
-    // Inside a workflow from another repository, a local path refers to that repository at the same
-    // ref.
-    match file.parse::<RemoteAction>() {
-        Ok(caller) => Some(RemoteAction { path: parts.join("/"), ..caller }.to_string()),
-        Err(_) => Some(parts.join("/")),
-    }
 }
 
 /// Checks a call against the called workflow. Returns at most [`ERRORS_MAX`] errors.
