@@ -43,7 +43,7 @@ fn a_log_whose_last_lines_come_through_another_process() {
         steps: "
 - run: |
     exec > >(while read -r n; do sleep 0.1; echo \"= line $n\"; done) 2>&1
-    seq 5
+    cat in.txt; seq 5
   x-steading: {cache: {inputs: [in.txt], outputs: []}}",
         ..DEFAULT_SCENARIO
     });

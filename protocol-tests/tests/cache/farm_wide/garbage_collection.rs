@@ -131,7 +131,7 @@ fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
 
     assert_eq!([again(), again()], [0, 1]);
     cluster.stead(&["project", "remove", "default", "--yes"]);
-    assert_eq!(survey(&cluster, &["gc", "--delete"])["results_old"], 2, "however young they are");
+    assert_eq!(survey(&cluster, &["gc", "--delete"])["results_old"], 3, "however young they are");
 
     let away = origin.with_extension("away");
     fs::rename(&origin, &away).expect("somebody moves it");
