@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
+
 use steading_cas::client::actions::{Actions, ActionsError};
 use steading_cas::{ActionEntry, Blobs, BlobsError};
 use steading_model::Digest;
@@ -50,11 +50,13 @@ pub(super) enum Freshness {
     Current,
 }
 
-/// What is remembered about the last execution of a step in its job.
-#[derive(Debug, Serialize, Deserialize)]
+/// What is remembered about the last execution of a step in its job. A new branch
+/// sees the default branch's, even if it may not use that branch's results.
+#[derive(Debug)]
 pub(super) struct LastExecution {
     pub(super) parts: Parts,
-    pub(super) is_stored: bool,
+    /// `None` if the result was not stored.
+    pub(super) trace: Option<Digest>,
 }
 
 /// A result and its trace, ready to be published.
@@ -135,15 +137,17 @@ impl Entries {
 
     pub(super) async fn last_execution(&self) -> Option<LastExecution> {
         let (scope, key) = self.last_execution.as_ref()?;
-        let entry =
-            tokio::time::timeout(EXPLANATION_WAIT, self.actions.get_action_result(scope, key));
-        serde_json::from_slice(&entry.await.ok()?.ok()??.result.stdout_raw).ok()
+        let entry = self.actions.get_action_result(scope, key);
+        let result = tokio::time::timeout(EXPLANATION_WAIT, entry).await.ok()?.ok()??.result;
+        let trace = result.output_files.first().and_then(|it| stored_result::digest(&it.digest));
+        Some(LastExecution { parts: serde_json::from_slice(&result.stdout_raw).ok()?, trace })
     }
 
-    pub(super) async fn set_last_execution(&self, is_stored: bool) {
+    pub(super) async fn set_last_execution(&self, trace: Option<Digest>) {
         let Some((scope, key)) = &self.last_execution else { return };
         let entry = reapi::ActionResult {
-            stdout_raw: to_json(&LastExecution { parts: self.key.parts.clone(), is_stored }),
+            stdout_raw: to_json(&self.key.parts),
+            output_files: trace.iter().map(|trace| output_file("trace", trace)).collect(),
             ..<_>::default()
         };
         let update = self.actions.update_action_result(scope, key, entry);

@@ -146,7 +146,7 @@ impl JobFiles {
         self.as_job(|| {
             let file = self.open_with(path, OFlags::PATH, Mode::empty()).ok()?;
             let path = descriptor_path(&file);
-            let mut names = vec![0; rustix::fs::listxattr(&path, &mut [0_u8; 0]).ok()?];
+            let mut names = vec![0; rustix::fs::listxattr_query(&path).ok().filter(|it| *it > 0)?];
             let length = rustix::fs::listxattr(&path, &mut names[..]).ok()?;
             let names = names[..length].split(|byte| *byte == 0);
             let mut hasher = None;

@@ -137,7 +137,7 @@ impl Lookup {
         }
     }
 
-    async fn evaluate(&mut self, trace: Digest) -> Option<Evaluation> {
+    pub(super) async fn evaluate(&mut self, trace: Digest) -> Option<Evaluation> {
         if let Some(known) = self.evaluated.get(&trace) {
             return known.clone();
         }

@@ -126,7 +126,7 @@ impl<'a> CachedStep<'a> {
     }
 
     /// Returns why the lookup missed, or `None` if no earlier execution is known.
-    pub(crate) fn miss_reason(&self) -> Option<String> {
+    pub(crate) async fn miss_reason(&mut self) -> Option<String> {
         if self.verified.is_some() {
             return Some("the stored result is being verified".to_owned());
         }
@@ -137,7 +137,13 @@ impl<'a> CachedStep<'a> {
         match (&self.lookup.obstacle, &self.lookup.latest) {
             (Some(obstacle), _) => Some(obstacle.clone()),
             (None, Some(latest)) => Some(latest.difference.clone().unwrap_or_else(gone)),
-            (None, None) => self.entries.key.parts.difference(&self.last.as_ref()?.parts),
+            (None, None) => {
+                let last = self.last.as_ref()?;
+                match self.entries.key.parts.difference(&last.parts) {
+                    None => self.lookup.evaluate(last.trace?).await?.difference,
+                    difference => difference,
+                }
+            }
         }
     }
 
@@ -229,8 +235,9 @@ impl<'a> CachedStep<'a> {
         }
         // Waiting is pointless if the other job's result will probably not be stored either.
         let scopes = &self.inspector.request.scopes;
-        let may_share =
-            scopes.reads() && scopes.writes() && self.last.as_ref().is_none_or(|it| it.is_stored);
+        let may_share = scopes.reads()
+            && scopes.writes()
+            && self.last.as_ref().is_none_or(|it| it.trace.is_some());
         let claims = self.context.claims.filter(|_| may_share)?;
         let mut detail = format!("claim {}", self.context.source);
         for _ in 0..WAITS_MAX {
@@ -270,9 +277,9 @@ impl<'a> CachedStep<'a> {
             (Ok((_, publication)), None) => self.publish(publication).await,
             (Err(reason), _) if succeeded => {
                 self.report.not_cached = Some(reason.0);
-                let is_known = self.last.as_ref().is_some_and(|last| !last.is_stored);
+                let is_known = self.last.as_ref().is_some_and(|last| last.trace.is_none());
                 if !is_known && self.inspector.variables.secret.is_none() {
-                    self.entries.set_last_execution(false).await;
+                    self.entries.set_last_execution(None).await;
                 }
             }
             (Err(_), _) => (),
@@ -323,15 +330,14 @@ impl<'a> CachedStep<'a> {
                 claim?.not_stored(share_failure(&entries, publication).await).await;
                 return None;
             }
-            let (published, ()) = tokio::join!(
-                entries.publish(&scope, publication),
-                entries.set_last_execution(true)
-            );
+            let trace = publication.trace;
+            let published = entries.publish(&scope, publication).await;
             match claim {
                 Some(claim) if published.is_ok() => claim.published().await,
                 Some(claim) => claim.not_stored(None).await,
                 None => (),
             }
+            entries.set_last_execution(published.is_ok().then_some(trace)).await;
             published.err().map(|error| error.to_string())
         });
         match self.context.uploads {

@@ -111,7 +111,7 @@ pub(super) async fn run_cached(
         let exit = Exit { cancelled: true, ..Exit::default() };
         Ok((result_of_exit(exit, resolved.timeout), SideEffects::default()))
     } else {
-        let miss = step.miss_reason().map(|reason| format!("cache miss: {reason}"));
+        let miss = step.miss_reason().await.map(|reason| format!("cache miss: {reason}"));
         let line = miss.as_deref().unwrap_or("cache miss: the step has no stored result");
         output.line(&format!("[steading] {line}"));
         let (command, mut tee) = (step.observe().await, Tee::new(output));
