@@ -185,6 +185,7 @@ fn attach(channel: &Channel) -> Result<Tracer, String> {
 
 /// Returns `None` once the socket has been shut down. Giving up earlier would leave the launcher
 /// waiting forever.
+#[expect(clippy::disallowed_methods, reason = "this runs on the session's own thread")]
 fn accept(socket: &UnixListener) -> Option<UnixStream> {
     loop {
         match socket.accept() {

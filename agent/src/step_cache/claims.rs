@@ -90,8 +90,11 @@ impl Claims {
         let answer = cancel.run_until_cancelled(&mut claim).await;
         self.waits.send_replace(None);
         if answer.is_none() {
-            // The job keeps its place in the queue, so pass the claim on if it arrives. This task
-            // ends with the job's lease at the latest.
+            // The job keeps its place in the queue, so pass the claim on if it arrives.
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the claim is answered when the lease ends"
+            )]
             tokio::spawn(async move {
                 if let Answer::Granted(claim) = claim.await {
                     claim.abandoned().await;

@@ -132,14 +132,14 @@ impl Walk<'_> {
             }
         }
         let mut below = Activity::default();
-        for (name, child) in self.tree.children(id) {
-            if self.tree.nodes[child].is_ignored {
-                continue;
-            }
-            let path = join(path, &name);
-            let after =
-                if after.is_dir() { self.inspector.files.state(&path)? } else { State::Absent };
-            let activity = self.visit(child, &path, after, is_replaced)?;
+        let mut children = self.tree.children(id);
+        children.retain(|(_, child)| !self.tree.nodes[*child].is_ignored);
+        let states = match after.is_dir() && !children.is_empty() {
+            true => self.inspector.files.states(path, children.iter().map(|it| &*it.0))?,
+            false => vec![State::Absent; children.len()],
+        };
+        for ((name, child), after) in children.into_iter().zip(states) {
+            let activity = self.visit(child, &join(path, &name), after, is_replaced)?;
             below.has_kept |= activity.has_kept;
             below.has_undone |= activity.has_undone;
         }

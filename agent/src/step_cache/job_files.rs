@@ -86,16 +86,30 @@ impl JobFiles {
     }
 
     pub(super) fn state(&self, path: &str) -> io::Result<State> {
-        let flags = AtFlags::SYMLINK_NOFOLLOW;
-        let (parent, name) = split(path);
-        let stat = || rustix::fs::statat(self.open_dir(parent)?, relative(name), flags);
-        match self.as_job(stat) {
-            Ok(stat) => Ok(State::Present(Stat::from(&stat))),
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(State::Absent),
-            Err(Errno::NAMETOOLONG) if name.len() > NAME_BYTES_MAX => Ok(State::Absent),
-            Err(Errno::ACCESS) => Ok(State::Denied),
-            Err(errno) => Err(failed(path, errno)),
-        }
+        let (dir, name) = split(path);
+        Ok(self.states(dir, [name])?[0])
+    }
+
+    /// Returns the states of several entries of one directory, which is resolved only once.
+    pub(super) fn states<'a>(
+        &self,
+        dir: &str,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> io::Result<Vec<State>> {
+        self.as_job(|| {
+            let opened = self.open_dir(dir);
+            let state = |name: &str| {
+                let stat = |dir| rustix::fs::statat(dir, relative(name), AtFlags::SYMLINK_NOFOLLOW);
+                match opened.as_ref().map_err(|errno| *errno).and_then(stat) {
+                    Ok(stat) => Ok(State::Present(Stat::from(&stat))),
+                    Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(State::Absent),
+                    Err(Errno::NAMETOOLONG) if name.len() > NAME_BYTES_MAX => Ok(State::Absent),
+                    Err(Errno::ACCESS) => Ok(State::Denied),
+                    Err(errno) => Err(failed(&join(dir, name), errno)),
+                }
+            };
+            names.into_iter().map(state).collect()
+        })
     }
 
     pub(super) fn read_link(&self, path: &str) -> io::Result<String> {

@@ -173,6 +173,7 @@ fn apply(inspector: &Inspector, store: &Store, result: &StepResult) -> io::Resul
     let rewritten = manifest.rewritten.iter().filter_map(|path| inspector.files.state(path).ok());
     if let Some(latest_ns) = rewritten.filter_map(|state| Some(state.stat()?.modified)).max() {
         let wait_ns = (latest_ns + SECOND_NS - now_ns()).clamp(0, SECOND_NS);
+        #[expect(clippy::disallowed_methods, reason = "this runs on a blocking thread")]
         std::thread::sleep(Duration::from_nanos(wait_ns as u64));
     }
     restore(&inspector.files, &manifest.changes, |index| {

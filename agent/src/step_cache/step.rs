@@ -5,8 +5,8 @@ use std::sync::Arc;
 use prost::Message as _;
 use steading_base::off_thread;
 use steading_cas::Store;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::claims::{Answer, Claim};
 use super::entries::{Entries, Freshness, LastExecution, Publication};
@@ -40,7 +40,7 @@ pub(crate) struct CachedStep<'a> {
     verified: Option<Found>,
     execution: Option<Execution>,
     /// Releases the waiting jobs as soon as it is clear that no result will be stored.
-    early_release: Option<AbortOnDropHandle<()>>,
+    early_release: JoinSet<()>,
     /// The hidden paths that a failed step looked for.
     sought: Vec<String>,
     report: Report,
@@ -97,7 +97,7 @@ impl<'a> CachedStep<'a> {
             last: None,
             verified: None,
             execution: None,
-            early_release: None,
+            early_release: JoinSet::new(),
             sought: Vec::new(),
         })
     }
@@ -155,12 +155,12 @@ impl<'a> CachedStep<'a> {
         match off_thread(move || Execution::start(inspector, selection, token)).await {
             Ok((execution, launcher)) => {
                 self.execution = Some(execution);
-                self.early_release = self.claim.clone().map(|claim| {
-                    AbortOnDropHandle::new(tokio::spawn(async move {
+                if let Some(claim) = self.claim.clone() {
+                    self.early_release.spawn(async move {
                         has_problem.cancelled().await;
                         claim.not_stored(None).await;
-                    }))
-                });
+                    });
+                }
                 launcher
             }
             Err(error) => {
@@ -178,7 +178,7 @@ impl<'a> CachedStep<'a> {
     pub(crate) async fn store(&mut self, ended: Option<Ended>, cancel: &CancellationToken) -> bool {
         let Some(execution) = self.execution.take() else { return true };
         let record = off_thread(move || execution.finish()).await;
-        self.early_release = None;
+        self.early_release.abort_all();
         let exit = ended.as_ref().map(|ended| ended.exit).unwrap_or_default();
         let is_interrupted = exit.cancelled || exit.fenced || exit.timed_out;
         if record.is_not_started && !is_interrupted {

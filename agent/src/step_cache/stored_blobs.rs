@@ -19,9 +19,12 @@ const URGENT_SEARCH_MAX: Duration = Duration::from_secs(2);
 /// The largest blob that a cancelled job still searches, in bytes.
 const URGENT_BLOB_BYTES_MAX: u64 = 256 << 20;
 
-/// The blobs of each result that a job has stored, with the secrets that they were searched for.
+/// The secrets that a result was searched for, and the result's blobs.
+type SearchedResult = (SecretScanner, Vec<Digest>);
+
+/// The results that a job has stored.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StoredBlobs(Arc<Mutex<Vec<(SecretScanner, Vec<Digest>)>>>);
+pub(super) struct StoredBlobs(Arc<Mutex<Vec<SearchedResult>>>);
 
 impl StoredBlobs {
     pub(super) fn add(&self, searched_for: SecretScanner, blobs: Vec<Digest>) {

@@ -12,6 +12,9 @@ use super::inspector::Inspector;
 use super::job_files::{Stat, State, split};
 use super::{in_parallel, short, system_tables};
 
+/// Maximum number of entries of one directory that a thread evaluates at a time.
+const BATCH_PATHS_MAX: usize = 128;
+
 /// How much of an entry a step depends on. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Usage {
@@ -93,7 +96,16 @@ enum Stamp {
 impl PathSet {
     /// Computes the current state of the set.
     pub(super) fn evaluate(&self, inspector: &Inspector) -> io::Result<Snapshot> {
-        let observed = in_parallel(&self.paths, |used| observe(inspector, used))?;
+        let siblings = self.paths.chunk_by(|a, b| split(&a.path).0 == split(&b.path).0);
+        let batches = Vec::from_iter(siblings.flat_map(|it| it.chunks(BATCH_PATHS_MAX)));
+        let observe = |batch: &&[UsedPath]| {
+            let names = batch.iter().map(|used| split(&used.path).1);
+            let states = inspector.files.states(split(&batch[0].path).0, names)?;
+            Ok(Vec::from_iter(
+                batch.iter().zip(states).map(|(used, state)| observe(inspector, used, state)),
+            ))
+        };
+        let observed = Vec::from_iter(in_parallel(&batches, observe)?.into_iter().flatten());
         self.snapshot(inspector, &observed)
     }
 
@@ -195,12 +207,12 @@ impl Trace {
     }
 }
 
-fn observe(inspector: &Inspector, used: &UsedPath) -> io::Result<Observed> {
+fn observe(inspector: &Inspector, used: &UsedPath, state: State) -> Observed {
     let (files, path) = (&inspector.files, used.path.as_str());
-    let state = files.state(path)?;
+
     let attributes = used.uses_attributes.then(|| files.extended_attributes(path)).flatten();
     let mut observed = Observed { state, target: None, contents: None, listing: None, attributes };
-    let Some(stat) = state.stat() else { return Ok(observed) };
+    let Some(stat) = state.stat() else { return observed };
     // These fail if a directory on the way has become a symlink. The directory's own state then
     // rules out a hit.
     match stat.kind() {
@@ -214,7 +226,7 @@ fn observe(inspector: &Inspector, used: &UsedPath) -> io::Result<Observed> {
         }
         _ => (),
     }
-    Ok(observed)
+    observed
 }
 
 /// Returns, for each path, a number for its time and a fingerprint of the steps that decided it.

@@ -14,8 +14,8 @@ use crate::report;
 const ROUNDS: usize = 5;
 
 /// The size of the generated npm project.
-const PACKAGES: usize = 100;
-const FILES_PER_PACKAGE: usize = 50;
+const PACKAGES: usize = 25;
+const FILES_PER_PACKAGE: usize = 100;
 
 const C_EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/examples/c-program");
 
