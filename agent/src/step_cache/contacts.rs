@@ -79,7 +79,7 @@ impl JobSockets {
     }
 
     /// Lists the processes that the job's steps have started.
-    fn processes(&self) -> Vec<Pid> {
+    pub(crate) fn processes(&self) -> Vec<Pid> {
         let pid = |id: u32| Pid::from_raw(id.cast_signed());
         let mut processes = self.supervisor.map(pid).map(descendants).unwrap_or_default();
         processes.retain(|process| Some(*process) != self.init.map(pid));

@@ -119,7 +119,7 @@ pub(crate) struct Request {
     pub(crate) runner_files: Vec<String>,
     /// The names of the variables that differ between commits, refs or runs.
     pub(crate) per_run: BTreeSet<String>,
-    /// Whether the job has no other processes and no service containers.
+    /// Whether the job has no other processes.
     pub(crate) is_alone: bool,
     pub(crate) workspace: Workspace,
     pub(crate) sockets: JobSockets,

@@ -75,7 +75,7 @@ fn cached_step_runs_in_the_disposable_root_of_a_farm_job() {
         "- run: sudo true || echo '= no sudo'
 - run: user=$(sudo id -u); echo = $user
   x-steading: {{cache: true}}
-- run: echo = $(cat /srv/sdk/data || echo hidden)
+- run: kill -0 $$; echo = $(cat /srv/sdk/data || echo hidden)
   x-steading: {{cache: {{tools: [/srv/sdk]}}}}
 - run: sudo sh -c 'umask 077; echo installed > /usr/share/package; chown 123:456 /usr/share/package'
   x-steading: {{cache: true}}
@@ -97,7 +97,8 @@ fn cached_step_runs_in_the_disposable_root_of_a_farm_job() {
         }
         assert_eq!(code, Some(0), "{summary}{log}");
         assert_eq!(output, ["0", "hidden", "installed 600 123:456", "job"], "{log}");
-        // `sudo` runs its command outside the step, so only the other two steps are cached.
+        // `sudo` runs its command outside the step, so only the other two steps are cached. `kill`
+        // does not prevent that, because the job has no other processes.
         let summary: serde_json::Value = serde_json::from_str(&summary).expect("a summary");
         assert_eq!(summary["cacheable"]["hit"], hits, "{log}");
     }

@@ -136,6 +136,8 @@ fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScr
     let StepContext { state, host, resolved, .. } = work;
     let PreparedScript { command, text, file } = script;
     let command_files = COMMAND_FILES.iter().map(|(_, _, name)| state.step_file(name));
+    let (network, supervisor) = (host.machine.network.clone(), host.machine.supervisor.id());
+    let sockets = JobSockets::new(network, supervisor, state.workspace);
     let mut spec = spec.clone();
     // The step's own variables are meant for it, even if nothing that it reads names them.
     spec.env.extend(resolved.step.env.iter().map(|(name, _)| name.clone()));
@@ -154,13 +156,9 @@ fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScr
             &command.env,
         ),
         command,
-        is_alone: host.machine.is_idle() && state.spec.services.is_empty(),
+        is_alone: host.machine.is_idle() || sockets.processes().is_empty(),
         workspace: state.workspace.clone(),
-        sockets: JobSockets::new(
-            host.machine.network.clone(),
-            host.machine.supervisor.id(),
-            state.workspace,
-        ),
+        sockets,
         history: state.history.clone(),
         secrets: state.secrets.clone(),
         scopes: Scopes { mode: state.spec.cache_mode, ..host.cache.scopes.clone() },
