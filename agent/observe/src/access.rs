@@ -41,7 +41,7 @@ pub enum Access<'a> {
     Serve {
         socket: u64,
     },
-    /// Connects or sends to an address. Calls that address the kernel itself are not reported.
+    /// Connects or sends to an address. Netlink messages to the kernel are not reported.
     Contact(Address<'a>),
     /// Signals a process, or opens an IPC object that other processes may share.
     OtherProcess,

@@ -41,7 +41,7 @@ pub(super) struct Uplink {
     pub(super) source: Option<IpAddr>,
 }
 
-/// Where the packets for an address go.
+/// The kind of route that the kernel would use for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Destination {
     /// To this network namespace itself.

@@ -150,8 +150,8 @@ impl Contacts {
         Ok(match inspector.locate(address.ip())? {
             Location::Outside => remote(),
             Location::Bridge => container(),
-            // The agent mirrors the ports that the job's containers publish on the host, on all
-            // addresses of the job's network.
+            // A port on the host may belong to one of the job's containers. The agent also listens
+            // on each such port inside the job's network, which is how to recognize it.
             Location::Host => {
                 let is_mirror =
                     |it: &Listener| it.address.ip().is_unspecified() && !self.owns(it.inode);

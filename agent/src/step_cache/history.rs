@@ -100,8 +100,8 @@ impl History {
         Some((index, &self.steps[index]))
     }
 
-    /// Whether a modification time lies within the job, as of `now_ns`. Archivers and installers
-    /// round times down to a whole second, which may precede the job's start.
+    /// Whether `time_ns` lies between the job's start and `now_ns`. The start is rounded down if
+    /// `time_ns` is a whole second, because archivers and installers drop fractions of a second.
     pub(super) fn contains(&self, time_ns: i64, now_ns: i64) -> bool {
         let start_ns = self.job_start_ns();
         let start_ns = if is_whole_second(time_ns) { whole_second(start_ns) } else { start_ns };

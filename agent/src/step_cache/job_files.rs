@@ -185,7 +185,8 @@ impl JobFiles {
         self.as_job(|| fill(&mut open()?.into())).map_err(|error| failed(path, error))
     }
 
-    /// Calls `operation` with the directory and the name of `path`.
+    /// Opens the parent directory of `path`, and calls `operation` as the job's user with that
+    /// directory and the file name.
     pub(super) fn at<T>(
         &self,
         path: &str,

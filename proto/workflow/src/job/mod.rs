@@ -482,9 +482,9 @@ pub struct CacheSpec {
     pub strict: bool,
     /// Has no effect. Earlier releases ran cached steps in a sandbox.
     pub isolation_optional: bool,
-    /// Paths and variables that are left out of the cache key. An ignored path is not restored
-    /// either. Each entry is tried both as a path pattern (relative to the workspace, `~/…` or
-    /// absolute) and as a variable name in which `*` matches any characters.
+    /// Paths and variables that are left out of the cache key. A hit does not restore an ignored
+    /// path. Each entry is a glob that is matched against both paths and variable names. A path
+    /// can be absolute, relative to the workspace, or start with `~/`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignore: Vec<String>,
     /// Set by `network: false`, which blocks outside hosts. Without any `network` setting, the step
