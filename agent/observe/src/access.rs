@@ -54,15 +54,15 @@ pub enum Access<'a> {
 pub enum Existing {
     Replace,
     Fail,
-    /// The two entries swap their places.
+    /// The source and the destination are swapped.
     Exchange,
 }
 
 /// A path as the process sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location<'a> {
-    /// An absolute path, which may contain `.`, `..` and symlinks. A relative path is appended to
-    /// the path of its directory.
+    /// An absolute path, which may contain `.`, `..` and symlinks. If the process passed a relative
+    /// path, that path has been joined to the working directory or the directory descriptor's path.
     pub path: &'a Path,
     /// Whether the call follows a symlink in the last component.
     pub follows: bool,
@@ -80,8 +80,8 @@ pub enum Operation {
     Execute,
     /// Reads the entries of a directory.
     List,
-    /// Opens a file for writing, or truncates it. `keeps_contents` is false if the call discards the
-    /// old contents or requires a new file.
+    /// Opens a file for writing, or truncates it. `keeps_contents` is false if the call discards
+    /// the old contents or requires a new file.
     Write {
         keeps_contents: bool,
     },

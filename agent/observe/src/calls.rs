@@ -30,7 +30,7 @@ pub(crate) enum Call {
     Path(Name, Operation),
     /// Acts on the descriptor in the first argument.
     Descriptor(Operation),
-    /// The `O_*` flags follow the path.
+    /// `open` or `openat`. The `O_*` flags are in the argument after the path.
     Open(Name),
     /// `openat2`, which has its flags in a structure.
     OpenHow,
@@ -53,20 +53,21 @@ pub(crate) enum Call {
     OtherProcess,
     /// Opens the System V object with the key in the first argument.
     IpcGet,
-    /// `clock_nanosleep`, which the C library uses for every sleep. Language runtimes call
-    /// `nanosleep` very often, so that is not trapped.
+    /// `clock_nanosleep`, which the C library uses for every sleep. `nanosleep` is not trapped,
+    /// because language runtimes call it directly and very often.
     Sleep,
     RingSetup,
     RingEnter,
     Ptrace,
-    /// Has effects that the events cannot describe, for the given reason.
+    /// A call whose effects no event can describe. The text is the reason to report.
     Unsupported(&'static str),
 }
 
 /// The arguments that name a file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Name {
-    /// The descriptor at which a relative path starts. The default is the working directory.
+    /// The directory descriptor that a relative path is resolved against. `None` stands for the
+    /// working directory.
     pub(crate) directory: Option<Index>,
     pub(crate) path: Index,
     /// The `AT_*` flags.
@@ -80,7 +81,8 @@ impl Name {
         Self { directory: None, path, flags: None, follows: true }
     }
 
-    /// A directory descriptor and the path after it.
+    /// Describes a directory descriptor in argument `directory`, with the path in the next
+    /// argument.
     pub(crate) const fn at(directory: Index) -> Self {
         Self { directory: Some(directory), ..Self::path(directory + 1) }
     }
@@ -224,8 +226,9 @@ impl Call {
         None
     }
 
-    /// An argument that must not be zero for the call to be trapped: the length of the address,
-    /// or the number of requests to submit. The kernel reads both as 32-bit integers.
+    /// Returns the argument that must be nonzero for the call to be trapped: the address length of
+    /// `sendto`, or the number of requests that `io_uring_enter` submits. The kernel reads both
+    /// arguments as 32-bit integers.
     pub(crate) fn required_argument(self) -> Option<Index> {
         match self {
             Self::SendTo => Some(5),

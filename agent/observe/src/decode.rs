@@ -57,7 +57,7 @@ impl Request {
             },
             Call::Link { from, to } => match (self.locate(from, first), self.locate(to, second)?) {
                 (Ok(from), to) => Access::Link { from, to },
-                // A file from `O_TMPFILE` gets its first name.
+                // The source has no path, as for an `O_TMPFILE` file, so report a new file.
                 (Err(Unreported::Irrelevant), to) => {
                     Access::File(to, Operation::Write { keeps_contents: false })
                 }
@@ -101,7 +101,7 @@ impl Request {
         if length == 0 {
             let allows_empty = flags & libc::AT_EMPTY_PATH != 0;
             let is_reported = match self.call {
-                // The descriptor was reported when it was opened.
+                // The file behind the descriptor was already reported when it was opened.
                 Call::Path(_, Operation::Stat | Operation::LookUp) if directory >= 0 => false,
                 // `futimens` passes a null path.
                 Call::Path(_, Operation::SetTimes) if address == 0 => directory >= 0,
@@ -127,7 +127,7 @@ impl Request {
         let operation = if has(libc::O_TMPFILE) && !has(libc::O_PATH) {
             Operation::LookUp
         } else if has(libc::O_PATH) || has(libc::O_DIRECTORY) {
-            // `fstat` on the new descriptor is not reported.
+            // Report a `Stat` now, because a later `fstat` on the descriptor is not reported.
             Operation::Stat
         } else if writes {
             Operation::Write { keeps_contents: !is_new && !has(libc::O_TRUNC) }

@@ -1,7 +1,7 @@
 //! Builds and installs the seccomp filter.
 //!
-//! An allowed call is decided by its number alone, so the kernel caches the result and does not run
-//! the filter for it. The only exceptions are `sendto` and `io_uring_enter`.
+//! The filter allows a call based on its number alone, so the kernel can cache the decision and
+//! skip the filter. Only `sendto`, `sendmsg` and `io_uring_enter` depend on their arguments.
 
 use std::mem::offset_of;
 use std::os::fd::OwnedFd;
@@ -17,16 +17,18 @@ use crate::sys;
 pub(crate) const ARCHITECTURE: u32 =
     if cfg!(target_arch = "x86_64") { 0xc000_003e } else { 0xc000_00b7 };
 
-/// The flags with which the launcher sends the listener. Nobody could answer that `sendmsg`, so the
-/// filter allows this combination, which is meaningless for any socket.
+/// The `sendmsg` flags with which the launcher sends the seccomp listener to the session. Trapping
+/// that call would deadlock, because the session does not have the listener yet. The filter
+/// therefore allows this combination of flags, which no ordinary program has a use for.
 pub(crate) const HANDOVER_FLAGS: SendFlags = SendFlags::NOSIGNAL
     .union(SendFlags::CONFIRM)
     .union(SendFlags::DONTROUTE)
     .union(SendFlags::EOR)
     .union(SendFlags::MORE);
 
-/// The calls that reveal a 32-bit program: `exit`, `open`, `execve`, `exit_group`,
-/// `set_tid_address` and `openat`. Trapping all its calls would let signals interrupt them.
+/// The 32-bit calls that are trapped to detect a 32-bit program: `exit`, `open`, `execve`,
+/// `exit_group`, `set_tid_address` and `openat`. Other 32-bit calls are not trapped, because the
+/// tracer cannot restart them if a signal interrupts them.
 const FOREIGN_CALLS: [u32; 6] = if cfg!(target_arch = "x86_64") {
     [1, 5, 11, 252, 258, 295]
 } else {
@@ -51,12 +53,12 @@ fn install_program(program: &[sock_filter]) -> nix::Result<OwnedFd> {
     let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let killable = flags | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
     let attempt = || match sys::install_filter(program, killable) {
-        // The second flag requires Linux 5.19.
+        // `WAIT_KILLABLE_RECV` requires Linux 5.19, so retry without it.
         Err(Errno::EINVAL) => sys::install_filter(program, flags),
         result => result,
     };
     match attempt() {
-        // This disables set-user-ID programs, so it is set only if the kernel insists.
+        // `no_new_privs` disables set-user-ID programs, so set it only if the kernel requires it.
         Err(Errno::EACCES) => nix::sys::prctl::set_no_new_privs().and_then(|()| attempt()),
         result => result,
     }
@@ -74,7 +76,7 @@ fn program() -> Vec<sock_filter> {
     program.push(jump(BPF_JEQ, ARCHITECTURE, foreign.len(), 0));
     program.extend(foreign);
     program.push(load_number);
-    // This includes the x32 calls.
+    // Trap all unknown call numbers, which include the calls of the x32 ABI.
     program.extend(when(BPF_JGT, NEWEST, &[NOTIFY]));
     for number in 0..=NEWEST {
         let Some(call) = Call::from_number(number.into()) else { continue };
@@ -95,7 +97,8 @@ fn notify_unless(argument: Index, value: u32) -> Vec<sock_filter> {
     vec![load(offset), jump(BPF_JEQ, value, 0, 1), ALLOW, NOTIFY]
 }
 
-/// Runs `action` if the loaded word compares true with `value`.
+/// Returns instructions that run `action` if `comparison` holds between the loaded word and
+/// `value`.
 fn when(comparison: u32, value: u32, action: &[sock_filter]) -> Vec<sock_filter> {
     [&[jump(comparison, value, 0, action.len())], action].concat()
 }

@@ -1,8 +1,9 @@
-//! The messages between a session and its launcher, which are the same binary.
+//! The protocol between a session and its launcher. Both run the same binary.
 //!
 //! 1. The session sends the program, and whether to observe it.
-//! 2. If so, the launcher answers with the listener or with an error number. After an error, it
-//!    waits for an acknowledgement, so that the program starts without a tracer.
+//! 2. If the program is observed, the launcher replies with the seccomp listener or with an error
+//!    number. After an error, the launcher waits for an acknowledgement, so that the session can
+//!    detach its tracer before the program starts.
 //! 3. If the program cannot be executed, the launcher sends that error number.
 
 use std::ffi::OsString;
@@ -24,7 +25,7 @@ use crate::filter::HANDOVER_FLAGS;
 /// The program that the launcher executes.
 #[derive(Clone, Debug)]
 pub struct Program {
-    /// The program receives the chosen candidate in place of the first element.
+    /// The program's arguments. The launcher replaces `argv[0]` with the chosen candidate.
     pub argv: Vec<String>,
     pub env: Vec<(String, String)>,
     /// Candidates for `argv[0]`, in order. The first that is an executable regular file is run.
@@ -78,7 +79,7 @@ impl Channel {
         Ok(())
     }
 
-    /// After an error, the caller must [`acknowledge`](Self::acknowledge) it.
+    /// Receives the seccomp listener. After an error, the caller must call [`Self::acknowledge`].
     pub(crate) fn receive_listener(&self) -> io::Result<OwnedFd> {
         let mut error = [0; size_of::<i32>()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -100,7 +101,7 @@ impl Channel {
     }
 
     pub(crate) fn send_error(&self, error: &io::Error) -> io::Result<()> {
-        // The only error without a number is a NUL byte in an argument or a variable.
+        // The only error without an errno is a NUL byte in an argument or a variable.
         (&self.0).write_all(&error.raw_os_error().unwrap_or(Errno::EINVAL as i32).to_ne_bytes())
     }
 

@@ -12,14 +12,15 @@ use rustix::fs::Access;
 use crate::filter;
 use crate::handshake::{Channel, Program};
 
-/// The hidden subcommand that must lead to [`main`].
+/// The hidden subcommand that the embedding binary must dispatch to [`main`].
 pub const SUB_COMMAND: &str = "__observe";
 
 /// The exit code that shells use for a command that could not be started.
 const NOT_STARTED: u8 = 127;
 
-/// Runs the launcher, and returns only if the program could not be started. The one argument is the
-/// path of the session's socket. Must be called on the main thread, because only that is traced.
+/// Runs the launcher, and returns only if the program could not be started. The only argument is
+/// the path of the session's socket. Call this on the main thread, because the tracer attaches only
+/// to the main thread.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let [socket] = arguments else {
         eprintln!("usage: {SUB_COMMAND} SOCKET");
@@ -40,8 +41,8 @@ fn launch(socket: &Path) -> io::Result<()> {
     channel.send_error(&execute(&program))
 }
 
-/// Executes the first suitable candidate. The probes use `access`, because `stat` would make the
-/// step depend on the times of the file.
+/// Executes the first suitable candidate. Candidates are checked with `access`, because an observed
+/// `stat` would add the file's timestamps to the step's inputs.
 fn execute(program: &Program) -> io::Error {
     let mut failure = io::Error::from_raw_os_error(libc::ENOENT);
     for candidate in &program.candidates {
@@ -54,7 +55,8 @@ fn execute(program: &Program) -> io::Error {
             Err(error @ rustix::io::Errno::ACCESS) => error.into(),
             Err(_) => continue,
         };
-        // A directory passes the probe, and fails with this error.
+        // A directory passes the `access` check, but `exec` fails with `EACCES`. Try the next
+        // candidate in that case.
         if error.kind() != io::ErrorKind::PermissionDenied {
             return error;
         }

@@ -12,7 +12,8 @@
 //! | `server`, `decode`, `socket`, `ring`, `thread` | Turn notifications into [`Access`] events |
 //! | `tracer`, `restart`, `registers` | Keep signals from failing a trapped call with `EINTR` |
 //!
-//! This is not a security boundary. A hostile process can change a path after it was read.
+//! This crate is not a security boundary. A hostile process can change a path in its memory after
+//! the observer has read the path and before the kernel does.
 
 mod access;
 mod calls;

@@ -1,8 +1,9 @@
 //! Decides whether a system call that a signal interrupted must be restarted.
 //!
-//! The registers look the same whether the call waited for the server or blocked in the kernel.
-//! Restarting is correct unless the call really blocks, because it is then as if the signal had
-//! arrived just before the call. Only opening a FIFO, connecting, sending and sleeping can block.
+//! A signal can interrupt a trapped call while the call waits for the observer's response, or later
+//! while the call blocks in the kernel. The registers look the same in both cases. If the call was
+//! not blocking, a restart is correct, because the effect is as if the signal had arrived just
+//! before the call. Only opening a FIFO, connecting, sending and sleeping can block.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileTypeExt as _;
@@ -42,7 +43,8 @@ pub(crate) fn was_withdrawn(
         Call::SendTo | Call::SendMessages => {
             may_wait(arguments[3]) && socket_blocks(&request, last_socket)
         }
-        // Only on x86-64 does a real sleep end with another error than a withdrawn call.
+        // On x86-64, an interrupted sleep has a different error number than a withdrawn call, so it
+        // never gets here. Other architectures cannot distinguish the two cases.
         Call::Sleep => !cfg!(target_arch = "x86_64"),
         _ => false,
     };
@@ -64,12 +66,14 @@ fn socket_blocks(request: &Request, last_socket: Option<u64>) -> bool {
     if !was_allowed {
         return false;
     }
-    // The call that was allowed may have been an earlier one, so the socket's state decides.
+    // `last_socket` may come from an earlier call on the same socket, so check whether the socket
+    // would block now.
     let Some(socket) = thread.duplicate(descriptor) else { return true };
     if fcntl_getfl(&socket).is_ok_and(|flags| flags.contains(OFlags::NONBLOCK)) {
         return false;
     }
-    // These calls wait for room in the queue of the destination, which `poll` does not show.
+    // A Unix `connect` or datagram send blocks while the destination's queue is full, and `poll`
+    // does not report that condition.
     let waits_for_peer = socket_domain(&socket) == Ok(AddressFamily::UNIX)
         && (matches!(request.call, Call::Connect) || socket_type(&socket) == Ok(SocketType::DGRAM));
     waits_for_peer || !is_writable(&socket)

@@ -1,8 +1,8 @@
-//! Checks that io_uring, whose requests bypass seccomp, is not used to access anything.
+//! Checks that a step accesses no files or sockets through io_uring, whose requests bypass seccomp.
 //!
-//! Node.js submits batches of `epoll_ctl` through a ring, so a ring as such is not a gap. The
-//! requests are read from the ring itself, because many kernels omit them from `fdinfo` for the
-//! kind of ring that Node.js creates.
+//! Node.js submits batches of `epoll_ctl` through a ring, so using a ring does not by itself make
+//! the record incomplete. The requests are read from the ring's memory, because many kernels omit
+//! them from `fdinfo` for the kind of ring that Node.js creates.
 
 use std::os::fd::{AsFd as _, AsRawFd as _};
 

@@ -34,7 +34,7 @@ pub(crate) fn send(
     for index in 0..u64::from(count.min(libc::UIO_MAXIOV as u32)) {
         let header = request.arguments[1].wrapping_add(index * size_of::<libc::mmsghdr>() as u64);
         let [address, length] = request.thread.read_words(header)?;
-        // Unlike the other calls, these truncate an address that is too long.
+        // `sendmsg` and `sendmmsg` truncate an oversized address, whereas other calls reject it.
         let length = (length as u32).min(size_of::<Storage>() as u32);
         match contact(request, address, length.into(), buffer, report) {
             Ok(()) | Err(Unreported::Irrelevant) => {}

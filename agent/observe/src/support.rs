@@ -1,4 +1,4 @@
-//! Finds out whether this process can observe others.
+//! Checks whether this process can observe other processes.
 
 use std::sync::LazyLock;
 use std::{fs, process, thread};
@@ -21,14 +21,15 @@ static KERNEL: LazyLock<(u32, u32)> = LazyLock::new(|| {
 /// Checks whether this process can observe its descendants. The result is cached.
 ///
 /// # Errors
-/// The obstacle, as a clause such as "ptrace is not permitted".
+/// Returns the reason why observing is impossible, as a clause such as "ptrace is not permitted".
 pub fn support() -> Result<(), String> {
     static SUPPORT: LazyLock<Result<(), String>> = LazyLock::new(probe);
     SUPPORT.clone()
 }
 
-/// Whether a process releases its filter when it exits, which also ends a wait for notifications.
-/// On older kernels, the zombie holds the filter and only `poll` reports the release.
+/// Whether a process releases its seccomp filter when it exits, which also wakes a thread that is
+/// blocked receiving notifications. Before Linux 6.11, a zombie keeps the filter until it is
+/// reaped, and only `poll` reports the release.
 pub(crate) fn releases_filter_at_exit() -> bool {
     *KERNEL >= (6, 11)
 }
@@ -43,7 +44,8 @@ fn probe() -> Result<(), String> {
     if !may_trace() {
         return Err("ptrace is not permitted".to_owned());
     }
-    // A filter and `no_new_privs` apply to one thread, and end with it.
+    // Probe on a temporary thread, because a filter and `no_new_privs` cannot be undone but affect
+    // only the thread that sets them.
     let installed = thread::Builder::new()
         .name("observe-probe".to_owned())
         .spawn(filter::install_empty)
@@ -66,8 +68,8 @@ fn may_trace() -> bool {
         "3" => false,
         _ => true,
     };
-    // A container's seccomp profile may reject either call. This process is not its own tracee, so
-    // the expected answer to the first is `ESRCH`.
+    // A container's seccomp profile may reject `ptrace` or `process_vm_readv`. This process is not
+    // its own tracee, so a permitted `ptrace` call fails with `ESRCH`.
     let byte = 0u8;
     is_in_scope
         && sys::resume(process::id(), Resume::Continue(0)) == Err(Errno::ESRCH)

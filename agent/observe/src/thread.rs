@@ -17,7 +17,7 @@ const PATH_MAX: usize = libc::PATH_MAX as usize;
 /// The smallest page size in bytes. A read within one page succeeds or fails as a whole.
 const PAGE: usize = 4096;
 
-/// Bytes of a path that are read at first. Few paths are longer.
+/// The size in bytes of the first read of a path. Most paths fit in one such read.
 const FIRST_READ: usize = 256;
 
 /// Why a call, or a part of it, yields no event.
@@ -25,7 +25,7 @@ const FIRST_READ: usize = 256;
 pub(crate) enum Unreported {
     /// The kernel will reject the call, or its object has no path.
     Irrelevant,
-    /// An access is missed, for the given reason.
+    /// An access cannot be reported, so the record is incomplete. The text is the reason.
     Gap(&'static str),
 }
 
@@ -48,7 +48,8 @@ impl From<rustix::io::Errno> for Unreported {
     }
 }
 
-/// Room for a directory, a slash and a relative path. It is reused to avoid allocations.
+/// A buffer for a directory path, a slash and a relative path, which is reused to avoid
+/// allocations.
 pub(crate) struct PathBuffer {
     name: [u8; PATH_MAX],
     joined: [u8; 2 * PATH_MAX],
@@ -97,8 +98,9 @@ impl Thread {
         Err(Unreported::Irrelevant)
     }
 
-    /// The absolute form of the name of `length` bytes in `buffer`. An empty name stands for the
-    /// descriptor `directory` itself.
+    /// Returns the absolute path for the first `length` bytes of the name in `buffer`. A relative
+    /// name is joined to the path of the descriptor `directory`, and an empty name refers to that
+    /// descriptor itself.
     pub(crate) fn absolute(
         self,
         directory: i32,
@@ -116,7 +118,7 @@ impl Thread {
         }
         if base.ends_with(b" (deleted)") && self.in_root(as_path(base)).symlink_metadata().is_err()
         {
-            // A deleted directory has no entries, but it still has a parent.
+            // A deleted directory has no entries, so only a path through `..` can reach a file.
             return Err(match as_path(name).iter().find(|part| *part != ".") {
                 Some(first) if first == ".." => {
                     Unreported::Gap("the step used a path relative to a deleted directory")
@@ -179,7 +181,7 @@ impl Thread {
 
     /// The path of a descriptor's link in `/proc`.
     fn link(self, descriptor: i32, buffer: &mut [u8; 40]) -> &CStr {
-        // The buffer is long enough for any two numbers.
+        // The write cannot fail, because the buffer fits any thread ID and descriptor.
         let _ = match descriptor {
             libc::AT_FDCWD => write!(&mut buffer[..], "/proc/{}/cwd\0", self.0),
             _ => write!(&mut buffer[..], "/proc/{}/fd/{descriptor}\0", self.0),

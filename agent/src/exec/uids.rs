@@ -25,8 +25,8 @@ pub(crate) const RESERVED_LAST: u32 = 64_999;
 /// The distance from a job's UID to the UID that owns the job's user namespace.
 pub(crate) const NAMESPACE_OWNER_OFFSET: u32 = 500;
 
-/// The owner of the directories that a job must not modify even with `sudo`. No job has this UID in
-/// its user namespace. It is in the reserved range.
+/// The owner of the directories that a job must not modify even with `sudo`. This UID is in the
+/// reserved range, and is not mapped into any job's user namespace.
 pub(crate) const KEEPER: u32 = RESERVED_LAST - 1;
 
 /// Number of UIDs per lock. This exceeds the number of slots of any agent.

@@ -20,7 +20,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct SecretScanner {
     shared: Arc<Shared>,
-    /// Shared by the scanners whose results are interchangeable. Only its address matters.
+    /// Scanners whose results are interchangeable share this `Arc`, which is compared by pointer.
     identity: Arc<()>,
 }
 
@@ -55,8 +55,8 @@ impl SecretScanner {
         Self { shared: Arc::new(Shared { spellings, large, unknown }), identity: Arc::default() }
     }
 
-    /// Keeps the results of `before` valid. Use this only if existing files cannot contain any
-    /// secret that was added since.
+    /// Treats files that `before` found free of secrets as already scanned. Use this only if
+    /// existing files cannot contain any secret that was added after `before` was built.
     pub(super) fn with_results_from(self, before: &Self) -> Self {
         Self { identity: Arc::clone(&before.identity), ..self }
     }

@@ -1,4 +1,4 @@
-//! Turns a step's changes into a manifest, and stores the contents of its files.
+//! Builds the manifest of a step's changes, and stores the contents of the changed files.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -20,16 +20,16 @@ use super::path_tree::Difference;
 use super::trace::{Observed, Usage, UsedPath};
 use super::{in_parallel, short};
 
-/// The average number of files in a shared blob. The boundaries depend only on the files' paths, so
-/// similar results share most of their blobs.
+/// The average number of small files that are packed into one blob. Pack boundaries depend on the
+/// files' paths, so similar results have most of their blobs in common.
 const PACK_FILES: u32 = 128;
 
-/// A shared blob ends early at this many bytes.
+/// A pack is closed early once its files total this many bytes.
 const PACK_BYTES_MAX: u64 = 4 << 20;
 
 /// A file whose contents are to be stored.
 struct Output<'a> {
-    /// The index of its change.
+    /// The index of the file's entry in [`Manifest::changes`].
     change: usize,
     path: &'a str,
     stat: &'a Stat,
@@ -39,7 +39,7 @@ struct Output<'a> {
 ///
 /// # Errors
 ///
-/// An output contains a secret or cannot be represented, or the store is full.
+/// Fails if an output contains a secret or cannot be represented, or if the store is full.
 pub(super) fn capture(
     inspector: &Inspector,
     store: &Store,
@@ -97,7 +97,8 @@ fn owner(difference: &Difference, user: (u32, u32)) -> Option<Owner> {
     ((uid, gid) != original.map_or(user, |it| it.owner)).then_some(owner)
 }
 
-/// Describes what a path holds now. `names` has the first path of each file with several names.
+/// Describes the entry at a path after the step. `names` maps the device and inode of each
+/// hard-linked file to the first path at which the file was seen.
 fn entry(
     inspector: &Inspector,
     Difference { path, after, is_attributes_only, .. }: &Difference,
@@ -125,8 +126,8 @@ fn entry(
     })
 }
 
-/// Searches everything before anything is stored, because one output may be a compressed copy of
-/// another.
+/// Fails if a path, symlink target or output file contains a secret. All outputs are scanned before
+/// any is stored, because a compressed copy of a secret-bearing output would pass the scan.
 fn refuse_secrets(
     inspector: &Inspector,
     changes: &[Change],
@@ -154,7 +155,7 @@ fn refuse_secrets(
     in_parallel(outputs, search).map(drop)
 }
 
-/// Groups the outputs by blob. A large file has a blob of its own.
+/// Groups the outputs into packs, each of which becomes one blob. A large file gets its own pack.
 fn packs(outputs: Vec<Output<'_>>) -> Vec<Vec<Output<'_>>> {
     let (mut packs, mut pack, mut bytes) = (Vec::new(), Vec::new(), 0);
     for output in outputs {
@@ -213,9 +214,10 @@ fn open(inspector: &Inspector, Output { path, stat, .. }: &Output<'_>) -> io::Re
 struct Clock<'a> {
     inspector: &'a Inspector,
     now_ns: i64,
-    /// The distinct times of the outputs, in order.
+    /// The distinct modification times of the outputs, in ascending order.
     order: Vec<i64>,
-    /// An input for each time that the inputs had, and for each such time rounded to a second.
+    /// Maps a modification time to the path of an input with that time. Files are also listed under
+    /// their time rounded down to a whole second.
     inputs: HashMap<i64, &'a str>,
 }
 
@@ -238,7 +240,7 @@ impl<'a> Clock<'a> {
         Self { inspector, now_ns: now_ns(), order, inputs }
     }
 
-    /// See [`Manifest::rewritten`].
+    /// Whether the changed file belongs in [`Manifest::rewritten`].
     fn is_late_rewrite(&self, difference: &Difference) -> bool {
         let Some((old, new)) = difference.before.stat().zip(difference.after.stat()) else {
             return false;

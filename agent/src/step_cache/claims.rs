@@ -1,4 +1,4 @@
-//! Claims, with which the coordinators let one job at a time act on a key.
+//! Claims are exclusive locks on cache keys, which the coordinators grant to one job at a time.
 //!
 //! A job claims a step before it executes the step, so that simultaneous identical steps execute
 //! once. It also claims each cache entry that it writes, because the coordinators require that.
@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use super::OUTAGE_WAIT;
 use crate::cluster::client::CoordinatorClient;
 
-/// How long a claim is retried during an outage. The job's lease ends before that.
+/// How long a claim request is retried during a coordinator outage. The job's lease expires before
+/// this timeout does.
 const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);
 
 /// A step is shown as waiting if its claim takes longer than this.
@@ -43,7 +44,7 @@ pub(super) enum Answer {
     Unavailable,
 }
 
-/// A granted claim. If it is not resolved, it ends with the job's lease.
+/// A granted claim. An unresolved claim is released when the job's lease ends.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     claims: Claims,
@@ -52,7 +53,8 @@ pub(super) struct Claim {
 }
 
 impl Claims {
-    /// Waits until no other job holds the claim, which may take as long as an execution.
+    /// Requests the claim on `key`. If another job holds the claim, this call waits, possibly for
+    /// that job's entire execution of the step.
     pub(super) async fn claim(&self, scope: &str, key: Digest) -> Answer {
         let (lease, scope) = (Some(self.lease), scope.to_owned());
         let request = ClaimActionRequest { lease, action_digest: key.to_string(), scope };
@@ -90,7 +92,8 @@ impl Claims {
         let answer = cancel.run_until_cancelled(&mut claim).await;
         self.waits.send_replace(None);
         if answer.is_none() {
-            // The job keeps its place in the queue, so pass the claim on if it arrives.
+            // The cancelled step's request is still queued at the coordinators. If the claim is
+            // granted later, abandon it so that the next waiting job can proceed.
             #[expect(
                 clippy::disallowed_methods,
                 reason = "the claim is answered when the lease ends"
@@ -106,13 +109,13 @@ impl Claims {
 }
 
 impl Claim {
-    /// Sends the waiting jobs to the cache.
+    /// Reports that the result is stored, so that the waiting jobs repeat their lookup.
     pub(super) async fn published(self) {
         self.resolve(Resolution::Published(Published {})).await;
     }
 
-    /// Releases all waiting jobs at once. They execute the step, unless they can use the failure
-    /// that `detail` describes.
+    /// Reports that no result was stored, which releases all waiting jobs at once. Each job then
+    /// executes the step, unless the job can reuse the failed result in the blob `detail`.
     pub(super) async fn not_stored(self, detail: Option<Digest>) {
         let detail_digest = detail.unwrap_or_else(|| super::digest(b"")).to_string();
         self.resolve(Resolution::Failed(Failed { detail_digest })).await;

@@ -1,5 +1,5 @@
-//! Reports how a step has kept to its `inputs`, `outputs` and `strict` settings. These functions
-//! block.
+//! Checks a step against its `inputs`, `outputs` and `strict` settings, and reports violations.
+//! These functions perform blocking I/O.
 
 use super::Report;
 use super::execution::Record;
@@ -9,7 +9,8 @@ use super::selection::Selection;
 /// Maximum number of paths in [`Report::undeclared`].
 const UNDECLARED_MAX: usize = 20;
 
-/// Reports the changes that were undone. `strict` fails a step that has otherwise `succeeded`.
+/// Reports the writes outside `outputs` that were undone. With `strict: true`, such writes fail a
+/// step whose command `succeeded`.
 pub(super) fn check_writes(
     inspector: &Inspector,
     record: &Record,
@@ -44,8 +45,8 @@ pub(super) fn check_outputs(inspector: &Inspector, selection: &Selection, report
     }
 }
 
-/// Brings the hidden files back, and reports likely mistakes in `inputs`. `sought` lists the hidden
-/// paths that a failed step looked for.
+/// Moves the files that `inputs` hid back into the workspace, and reports likely mistakes in
+/// `inputs`. `sought` lists the hidden paths that a failed step looked for.
 pub(super) fn reveal_inputs(
     inspector: &Inspector,
     selection: &Selection,

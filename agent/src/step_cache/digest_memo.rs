@@ -1,7 +1,7 @@
-//! Remembers what the step cache learned from reading a file, so that a lookup needs only `stat`.
+//! Caches the hashes of files, so that a lookup needs only `stat` for a file that is unchanged.
 //!
-//! The file on disk is a sequence of fixed-size records. A record never spans two pages, so a crash
-//! can lose records but cannot corrupt one.
+//! The memo is persisted as a sequence of fixed-size records. A record never spans two pages, so a
+//! crash can lose records but cannot leave a partially written record.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-/// The memo starts over at this number of entries, which is 16 MiB on disk.
+/// The memo is cleared when it reaches this many entries, which take 16 MiB on disk.
 const ENTRIES_MAX: usize = 1 << 18;
 
 const RECORD_BYTES: usize = 64;
@@ -47,7 +47,8 @@ impl DigestMemo {
         self.entries().lock().get(key).copied()
     }
 
-    /// `outlives_job` is true if later jobs may see the same file, so that it is worth saving.
+    /// Adds an entry. The entry is persisted only if `outlives_job` is true, meaning that later
+    /// jobs may see the same file.
     pub(super) fn insert(&self, key: Key, contents: Contents, outlives_job: bool) {
         let mut entries = self.entries().lock();
         if entries.len() >= ENTRIES_MAX {
@@ -60,7 +61,8 @@ impl DigestMemo {
         }
     }
 
-    /// Appends the new entries to the file. A failure costs only time, so it is not reported.
+    /// Appends the new entries to the memo's file. A failure only means that files are hashed
+    /// again, so the error is just logged.
     pub(super) fn save(&self) {
         let records = std::mem::take(&mut *self.unsaved.lock());
         let Some(path) = self.file.as_ref().filter(|_| !records.is_empty()) else { return };

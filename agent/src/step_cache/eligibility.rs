@@ -79,8 +79,9 @@ pub(super) fn check_inputs(
     if let Some(name) = set.variables.iter().find(holds_secret) {
         return Err(variables::holds_secret(name));
     }
-    // The job cannot mask credentials that it does not know. Tools keep them in private files, and
-    // rewrite those files or exchange the credentials for tokens.
+    // The job cannot mask credentials that it does not know about. Tools keep credentials in
+    // owner-only files in the home directory. A step that reads such a file could leak credentials
+    // into its result by rewriting the file, or by exchanging them for a token over the network.
     let may_hold_credentials = |(used, observed): &(&UsedPath, &Observed)| {
         let is_private =
             observed.state.stat().is_some_and(|it| it.mode & 0o077 == 0 && it.size > 0);

@@ -26,10 +26,10 @@ use crate::util::backoff::retry_transient;
 /// Maximum number of traces in an index. A miss evaluates all of them.
 const TRACES_MAX: usize = 16;
 
-/// How long a job waits for the entry of a last execution.
+/// The timeout for reading or writing a [`LastExecution`] entry.
 const EXPLANATION_WAIT: Duration = Duration::from_secs(3);
 
-/// The entries of one step.
+/// Access to the action cache entries of one step.
 #[derive(Clone, Debug)]
 pub(super) struct Entries {
     pub(super) blobs: Blobs,
@@ -50,8 +50,9 @@ pub(super) enum Freshness {
     Current,
 }
 
-/// What is remembered about the last execution of a step in its job. A new branch
-/// sees the default branch's, even if it may not use that branch's results.
+/// A summary of a step's most recent execution, used to explain a miss and to decide whether
+/// waiting for a claim is worthwhile. A job on a new branch sees the default branch's summary, even
+/// if the job may not use the default branch's results.
 #[derive(Debug)]
 pub(super) struct LastExecution {
     pub(super) parts: Parts,
@@ -159,7 +160,8 @@ impl Entries {
         entry.map(|entry| entry.result.output_files).unwrap_or_default()
     }
 
-    /// Writes an entry. No other job writes it between the evaluation of `value` and the write.
+    /// Writes an entry under a lock. `value` is evaluated while the lock is held, so that
+    /// read-modify-write updates of the index do not race with other jobs.
     async fn write(
         &self,
         scope: &str,
@@ -182,13 +184,14 @@ impl Entries {
             return Err(io::Error::other("the coordinators did not allow storing the result"));
         };
         let updated = update.await;
-        // Every writer abandons its claim, so that the claim passes to the next writer.
+        // The claim serves only as a write lock here. Abandoning it grants it to the next writer.
         claim.abandoned().await;
         updated
     }
 
-    /// Returns the REAPI `Action` whose digest is a key. The coordinators read its platform
-    /// properties to decide whether a regular run may write it to the trusted scope.
+    /// Returns the serialized REAPI `Action` whose digest is the entry's key. The coordinators read
+    /// the action's platform properties to decide whether a regular run may write the entry to the
+    /// trusted scope.
     fn action(&self, detail: &[u8]) -> Bytes {
         let network = if self.has_network { "host" } else { "none" };
         let properties = [("isolation", "enforced"), ("network", network)].map(|(name, value)| {

@@ -1,4 +1,4 @@
-//! Determines the facts about a job's files that recording and lookup both need.
+//! Hashes a job's files and directory listings, for both recording and lookup.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -34,10 +34,12 @@ pub(super) struct Inspector {
     pub(super) places: Places,
     pub(super) variables: Variables,
     pub(super) memo: Arc<DigestMemo>,
-    /// The start of the memo's keys, for the job's own cache scope and then for the trusted one.
-    /// A job may be able to forge file times, so its entries must not reach more trusted jobs.
+    /// The salts for memo keys: first for the job's own cache scope, then for the trusted scope. A
+    /// job may be able to forge file timestamps, so it writes memo entries only with its own
+    /// scope's salt, where more trusted jobs do not read them.
     memo_salts: Vec<blake3::Hash>,
-    /// The fingerprint of each device's file system, or `None` if its times cannot be trusted.
+    /// The fingerprint of each device's file system, or `None` if the file system's timestamps do
+    /// not reliably reveal changes.
     file_systems: Mutex<HashMap<u64, Option<u64>>>,
 }
 
@@ -74,8 +76,9 @@ impl Inspector {
         if !opened.has_contents_of(stat) || Stat::from(&rustix::fs::fstat(&file)?) != opened {
             return Err(changed_meanwhile(path));
         }
-        // A later change must be certain to alter the file's time. Whole seconds indicate a coarse
-        // clock or an image with fixed times.
+        // Memoize the hash only if any later write is certain to change the file's ctime. A
+        // whole-second ctime suggests a coarse clock or an image with fixed timestamps. A nonzero
+        // fingerprint identifies a read-only mount or an image, where this check is unnecessary.
         let history = &self.request.history;
         let is_settled =
             opened.changed < history.step_start_ns() && !is_whole_second(opened.changed);
@@ -86,7 +89,8 @@ impl Inspector {
         Ok(Some(contents))
     }
 
-    /// Returns the per-run variables that a file names, if the file can be read.
+    /// Returns a bit mask of the per-run variables whose names occur in a file, or 0 if the file
+    /// cannot be read.
     pub(super) fn mentions(&self, path: &str) -> u64 {
         let opened = self.files.open(path).ok().flatten().filter(|it| it.1.size <= FILE_BYTES_MAX);
         opened
@@ -103,7 +107,7 @@ impl Inspector {
         Err(io::Error::other(format!("{path} is larger than {} GiB", FILE_BYTES_MAX >> 30)))
     }
 
-    /// Hashes the names and types of a directory's entries, which must be in order.
+    /// Hashes the names and types of a directory's entries, which must be sorted by name.
     pub(super) fn listing(&self, dir: &str, entries: &[(String, FileType)]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for (name, kind) in entries.iter().filter(|it| !self.places.is_ignored(&join(dir, &it.0))) {
@@ -129,15 +133,18 @@ impl Inspector {
             if length < CHUNK_BYTES {
                 return Ok(Contents { hash: hasher.finalize().into(), mentions });
             }
-            // Keep the end, because a name may span two pieces.
+            // Keep the end of this chunk, because a variable's name may span two chunks.
             window.drain(..window.len().saturating_sub(self.variables.name_bytes_max()));
         }
     }
 }
 
-/// Each job has new overlays, but they show the inodes and times of the same files of the host. For
-/// an overlay, the host's file system at the same path therefore decides, and the memo's keys
-/// contain no device number.
+/// Returns the fingerprint of the file system that holds `file`, or `None` if that file system's
+/// timestamps are unreliable.
+///
+/// Each job gets new overlay mounts, which expose the inodes and timestamps of the same host files.
+/// To let jobs share memo entries, a file on an overlay uses the fingerprint of the host's file
+/// system at the same path, and memo keys omit the device number.
 fn trusted_file_system(file: &File, path: &str) -> Option<u64> {
     let is_overlay =
         |file: &File| fstatfs(file).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC);

@@ -1,5 +1,5 @@
-//! Finds the interpreter that the kernel loads for a program. The kernel opens that file itself, so
-//! no system call names it.
+//! Finds the interpreter that the kernel loads for a program. The kernel opens the interpreter
+//! internally, so its path appears in no observed system call.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -14,7 +14,8 @@ const HEADER_BYTES: usize = 256;
 const PT_INTERP: u64 = 3;
 const PROGRAM_HEADER_BYTES: usize = 56;
 
-/// The start of a little-endian 64-bit ELF file. Steps that run other ELF files are not stored.
+/// The magic bytes of a little-endian 64-bit ELF file. A step that runs any other kind of ELF file
+/// is not cached.
 const ELF_MAGIC: &[u8] = b"\x7fELF\x02\x01";
 
 /// Returns the program in a script's `#!` line, or the dynamic loader of an ELF file.

@@ -1,8 +1,8 @@
 //! Access to the files in a job's root, with the permissions of the job's user.
 //!
-//! The step cache reads paths that a step chooses, and writes paths that a stored result names. It
-//! must never do more than the step itself could, so every operation switches the thread's file
-//! system user and refuses to follow symlinks.
+//! The step cache reads paths that a step chooses, and writes paths that a stored result names. The
+//! cache must never have more access than the step itself, so operations switch the thread's file
+//! system UID and GID to the job's user and refuse to follow symlinks.
 //!
 //! Throughout the step cache, a path is absolute, free of symlinks, and encoded as text with
 //! [`to_tree_name`].
@@ -30,7 +30,8 @@ use crate::util::clock::nanoseconds;
 /// Linux's limit on the value of an extended attribute, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-/// How far a removal descends below its starting point, in bytes of the path.
+/// How deep a recursive removal descends, in bytes of path below the starting directory. Deeper
+/// directories are moved up first, so that paths stay within the kernel's length limit.
 const REMOVED_PATH_BYTES_MAX: usize = 512;
 
 /// A job's root directory and user.
@@ -43,11 +44,11 @@ pub(super) struct JobFiles {
     agent_groups: Option<Vec<Gid>>,
 }
 
-/// What is at a path.
+/// The state of a path, as the job's user sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Absent,
-    /// The job's user may not search the directory.
+    /// The job's user lacks search permission on a directory in the path.
     Denied,
     Present(Stat),
 }
@@ -132,7 +133,7 @@ impl JobFiles {
         Ok(Some((file.into(), stat)))
     }
 
-    /// Lists a directory in order. Returns `None` if the job's user may not read it.
+    /// Lists a directory, sorted by name. Returns `None` if the job's user may not read it.
     pub(super) fn list(&self, path: &str) -> io::Result<Option<Vec<(String, FileType)>>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let dir = match self.as_job(|| self.open_with(path, flags, Mode::empty())) {
@@ -154,8 +155,8 @@ impl JobFiles {
         Ok(Some(entries))
     }
 
-    /// Hashes an entry's extended attributes. Security labels are left out, because the kernel sets
-    /// them. Returns `None` if there are no others.
+    /// Hashes an entry's extended attributes. The SELinux label is left out, because the kernel
+    /// sets it. Returns `None` if the entry has no other attributes.
     pub(super) fn extended_attributes(&self, path: &str) -> Option<blake3::Hash> {
         self.as_job(|| {
             let file = self.open_with(path, OFlags::PATH, Mode::empty()).ok()?;
@@ -246,7 +247,8 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Moves a directory whose path is getting too long to `top`, and adds it to `pending`.
+    /// Removes `path` recursively. A subdirectory whose path is too long is instead moved into
+    /// `top` and added to `pending`, to be removed later.
     fn remove_tree(&self, path: &str, top: &str, pending: &mut Vec<String>) -> io::Result<()> {
         let Some(kind) = self.state(path)?.kind() else { return Ok(()) };
         let mut flags = AtFlags::empty();
@@ -287,7 +289,8 @@ struct ThreadUser<'a> {
 }
 
 impl<'a> ThreadUser<'a> {
-    /// An agent that runs steps as other users is root, so these calls cannot fail.
+    /// Switches the calling thread to the given user. An agent that runs steps as other users is
+    /// root, so the system calls cannot fail.
     fn switch((uid, gid): (u32, u32), groups: &'a [Gid]) -> Self {
         if !groups.is_empty() {
             let _ = set_thread_groups(&[]);
@@ -332,7 +335,8 @@ impl Stat {
         self.kind().is_file()
     }
 
-    /// Whether both describe the same file with the same contents, judging by its size and time.
+    /// Whether `self` and `other` describe the same file with the same contents, judging by inode,
+    /// size and modification time.
     pub(super) fn has_contents_of(&self, other: &Self) -> bool {
         (self.inode, self.size, self.modified) == (other.inode, other.size, other.modified)
     }
@@ -367,7 +371,8 @@ pub(super) fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// Returns `path` relative to `dir`, which is empty for `dir` itself.
+/// Returns `path` relative to `dir`, or `None` if `path` is outside `dir`. The result is empty if
+/// `path` is `dir` itself.
 pub(super) fn below<'a>(dir: &str, path: &'a str) -> Option<&'a str> {
     let rest = path.strip_prefix(dir)?;
     if rest.is_empty() { Some(rest) } else { rest.strip_prefix('/') }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Files up to this many bytes share blobs. One blob for each small file would cost as much as the
-/// installation that wrote the files.
+/// Files of up to this many bytes are packed into shared blobs. Storing a separate blob for each
+/// small file would take about as long as the package installation that wrote the files.
 pub(super) const PACKED_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -14,8 +14,9 @@ pub(super) struct Manifest {
     pub(super) changes: Vec<Change>,
     /// The digests of the blobs that hold the files' contents.
     pub(super) blobs: Vec<String>,
-    /// Files that the step rewrote with the same size, at least a second after an earlier step had
-    /// written them. Tools that compare whole seconds see the change only if a hit keeps that gap.
+    /// Files that the step rewrote without changing their size, at least one second after an
+    /// earlier step wrote them. A hit preserves the one-second gap, because tools that compare
+    /// sizes and whole-second timestamps would otherwise miss the change.
     pub(super) rewritten: Vec<String>,
     /// Paths that the step created and removed again. A hit requires them to be absent.
     pub(super) temporary: Vec<String>,
@@ -33,7 +34,7 @@ pub(super) struct Change {
     pub(super) time: Time,
 }
 
-/// A UID and a GID. `None` stands for the job's own, which differs between slots.
+/// A UID and a GID. `None` stands for the ID of the job's user, which differs between slots.
 pub(super) type Owner = (Option<u32>, Option<u32>);
 
 /// What a path holds after the step.
@@ -44,7 +45,7 @@ pub(super) enum Entry {
     Same,
     Directory,
     File(Extent),
-    /// Another name of the file at this path.
+    /// A hard link to the file at this path.
     HardLink(String),
     Symlink(String),
     /// A named pipe or a socket.
@@ -72,13 +73,13 @@ pub(super) enum Time {
     Now(u32),
     /// The current time, rounded down to a whole second.
     NowRounded,
-    /// The time that this input had before the step, as after `cp -p`.
+    /// The modification time that the input at this path had before the step, as `cp -p` sets it.
     Of(String),
     OfRounded(String),
 }
 
 impl Manifest {
-    /// Returns the paths to which the two manifests give different contents or modes.
+    /// Returns the paths whose contents or modes differ between the two manifests.
     pub(super) fn differences<'a>(&'a self, other: &'a Self) -> Vec<&'a String> {
         let [ours, theirs] = [self, other].map(|manifest| {
             let changes = manifest.changes.iter().filter(|it| !it.is_directory_attributes());

@@ -1,4 +1,4 @@
-//! Relates paths to the job's directories, and applies `cache.ignore`.
+//! Classifies paths by the job directory that contains them, and applies `cache.ignore`.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use steading_cas::tree::{PatternError, Patterns};
 use super::Request;
 use super::job_files::{JobFiles, below, join, split};
 
-/// This variable's name also stands for its file, whose path depends on the agent.
+/// Listing this variable in `cache.ignore` also ignores the event payload file. Users cannot list
+/// the file itself, because its path depends on the agent.
 const EVENT_VARIABLE: &str = "GITHUB_EVENT_PATH";
 
 /// The job's directories, and the paths that the step cache leaves out.
@@ -22,7 +23,7 @@ pub(super) struct Places {
     event: Option<String>,
     /// The script and the command files, which are keyed and stored separately.
     runner_files: Vec<String>,
-    /// The patterns of `cache.ignore`, each with the directory that they are relative to.
+    /// The patterns of `cache.ignore`, grouped by the directory that they are relative to.
     ignored: Vec<(String, Patterns)>,
 }
 
@@ -75,7 +76,8 @@ impl Places {
             || self.event.as_deref() == Some(path) && self.is_variable_ignored(EVENT_VARIABLE)
     }
 
-    /// A variable's name looks like a path in the workspace, so the same patterns apply to both.
+    /// Whether `cache.ignore` matches a variable. The setting does not distinguish variable names
+    /// from workspace-relative paths, so the workspace patterns apply to both.
     pub(super) fn is_variable_ignored(&self, name: &str) -> bool {
         self.ignored.iter().any(|(dir, it)| *dir == self.workspace && it.matches(name))
     }
@@ -125,7 +127,7 @@ impl Places {
     }
 }
 
-/// Keeps a file's name from adding lines to the log.
+/// Replaces control characters, so that a file name cannot inject lines into the log.
 fn printable(path: &str) -> String {
     path.replace(char::is_control, "\u{fffd}")
 }

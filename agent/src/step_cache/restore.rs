@@ -27,7 +27,7 @@ type Dated<'a> = (&'a Change, Option<i64>);
 ///
 /// # Errors
 ///
-/// A change cannot be made. The files are then as they were before.
+/// Fails if a change cannot be made. All earlier changes are then rolled back.
 pub(super) fn restore(
     files: &JobFiles,
     changes: &[Change],
@@ -39,8 +39,8 @@ pub(super) fn restore(
     let mut journal = Journal { files, steps: Vec::new(), parents: BTreeMap::new() };
     let applied = journal.apply(&changes, open_blob);
     journal.finish(applied.is_ok());
-    // Directories come last, because every change in a directory updates its time. Only the owner
-    // may set that time, so ignore errors.
+    // Set the times of directories last, because every change inside a directory updates its mtime.
+    // Errors are ignored, because only a directory's owner may set its mtime.
     for (change, time_ns) in changes.iter().filter(|it| applied.is_ok() && it.0.is_dir()) {
         let _ = time_ns.map(|time_ns| files.set_modified(&change.path, time_ns));
     }
@@ -56,7 +56,8 @@ struct Journal<'a> {
 }
 
 enum Step<'a> {
-    /// An entry in an existing directory was replaced. The original is at `backup`, if there was one.
+    /// An entry in an existing directory was created, replaced or removed. `backup` is the path to
+    /// which the original entry was moved, if there was an original.
     Replaced {
         path: &'a str,
         backup: Option<String>,
@@ -109,7 +110,7 @@ impl<'a> Journal<'a> {
                 files.link(source, &change.path)?;
             }
         }
-        // Children come first, because a directory may become inaccessible.
+        // Set the attributes of children first, because a directory's new mode may deny access.
         changes.iter().rev().try_for_each(|dated| self.set_attributes(*dated))
     }
 
@@ -144,7 +145,8 @@ impl<'a> Journal<'a> {
                 rustix::fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
             })?;
         }
-        // Setting a file's mode again still changes its ctime, as the step did.
+        // Set the mode of the job's own files even if the mode is unchanged, so that the ctime is
+        // updated as it was by the execution.
         let has_mode =
             original.is_some_and(|it| it.mode == change.mode && (change.is_dir() || !is_ours));
         if !has_mode && FileType::from_raw_mode(change.mode) != FileType::Symlink {

@@ -1,7 +1,7 @@
 //! Implements `cache.inputs` and `cache.outputs`.
 //!
-//! The workspace files that neither list selects are moved out of the workspace until the step has
-//! ended. Lookup and recording therefore need not know about them.
+//! The workspace files that neither list selects are *hidden*: they are moved out of the workspace
+//! until the step has ended. Lookup and recording therefore need no special handling for them.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -58,7 +58,8 @@ impl Selection {
         let outputs = request.spec.outputs.iter().map(|it| it.trim_start_matches('?'));
         let outputs = Patterns::declared(&Vec::from_iter(outputs))?;
         let working_dir = files.canonical(&request.command.cwd);
-        // A program on `PATH` finds its libraries next to its directory, as in a virtual environment.
+        // Keep the parent of each `PATH` directory, because programs often load libraries from a
+        // sibling directory, as in a Python virtual environment.
         let needed = request.variable("PATH").unwrap_or_default().split(':').filter_map(|dir| {
             let dir = files.canonical(&request.command.cwd.join(dir));
             places.in_workspace(split(&dir).0).or(places.in_workspace(&dir)).map(str::to_owned)
@@ -101,7 +102,7 @@ impl Selection {
         Ok(selection)
     }
 
-    /// Moves the hidden entries back, in place of anything that the step has left at their paths.
+    /// Moves the hidden entries back, replacing anything that the step has left at their paths.
     pub(super) fn reveal(&self, files: &JobFiles) -> io::Result<()> {
         let mut revealed = Ok(());
         for (index, path) in self.hidden.iter().enumerate() {
@@ -112,7 +113,7 @@ impl Selection {
                 has_place => has_place.map(drop),
             });
         }
-        // After an error, the directory still holds the only copy of an entry.
+        // After an error, keep the hidden directory, which may hold the only copy of an entry.
         revealed?;
         files.remove(&self.hidden_dir()).and(remove_tree(&self.backups))
     }
@@ -126,7 +127,7 @@ impl Selection {
         below(&self.workspace, path).is_some_and(|path| !path.is_empty() && !is_output(path))
     }
 
-    /// Returns the agent's path for a copy of the original file at a node.
+    /// Returns the path at which the agent keeps a backup of the original file for `node`.
     pub(super) fn backup(&self, node: NodeId) -> PathBuf {
         self.backups.join(node.to_string())
     }
@@ -198,7 +199,7 @@ impl Selection {
 }
 
 impl Plan<'_> {
-    /// Plans the entries of `dir`, and returns whether any of them stays.
+    /// Decides which entries of `dir` to hide, and returns whether any entry stays visible.
     fn visit(&mut self, dir: &str) -> io::Result<bool> {
         let (files, places) = (&self.inspector.files, &self.inspector.places);
         let mut any_stays = false;
@@ -285,8 +286,9 @@ fn in_parent(
     changed
 }
 
-/// Recreates the directories above a hidden entry that the step has removed. Returns false if an
-/// output has taken the place of one, which would also have deleted the entry without the cache.
+/// Recreates any parent directories of a hidden entry that the step has removed. Returns false if
+/// the step replaced a parent with a non-directory. The entry is then dropped, because an uncached
+/// step would have deleted it too.
 fn create_parents(files: &JobFiles, path: &str) -> io::Result<bool> {
     let dir = split(path).0;
     let state = files.state(dir)?;

@@ -1,4 +1,4 @@
-//! Removes a job's results from the local store if the job masks one of their values later.
+//! Removes a job's results from the local store if they contain a value that the job masks later.
 //!
 //! Results enter the store provisionally, so they can be rolled back when the job ends. A result
 //! that was already uploaded to the coordinators stays there.
@@ -13,13 +13,14 @@ use steading_model::{Digest, DigestFunction};
 
 use crate::mask::{SecretScanner, Secrets};
 
-/// How long a cancelled job may spend searching its results.
+/// How long a cancelled job may spend scanning its results for secrets.
 const URGENT_SEARCH_MAX: Duration = Duration::from_secs(2);
 
-/// The largest blob that a cancelled job still searches, in bytes.
+/// The largest blob that a cancelled job still scans, in bytes. A larger blob is assumed to contain
+/// a secret.
 const URGENT_BLOB_BYTES_MAX: u64 = 256 << 20;
 
-/// The secrets that a result was searched for, and the result's blobs.
+/// The scanner that has already checked a result for secrets, and the result's blobs.
 type SearchedResult = (SecretScanner, Vec<Digest>);
 
 /// The results that a job has stored.

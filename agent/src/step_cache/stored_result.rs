@@ -37,9 +37,9 @@ pub(super) struct StepResult {
 #[derive(Debug)]
 pub(super) struct Saved {
     pub(super) message: reapi::ActionResult,
-    /// The root of the tree of contents.
+    /// The root of the tree that lists the blobs with the output files' contents.
     pub(super) tree: Digest,
-    /// The blobs outside that tree.
+    /// The result's other blobs: the `Tree` message, the log, the command files and the manifest.
     pub(super) blobs: Vec<Digest>,
 }
 
@@ -139,7 +139,7 @@ pub(super) fn digest(digest: &Option<reapi::Digest>) -> Option<Digest> {
     blob_digest("digest", digest.as_ref()?).ok()
 }
 
-/// Returns the root of the tree of contents.
+/// Returns the root of the tree that lists the blobs with the output files' contents.
 pub(super) fn tree_root(message: &reapi::ActionResult) -> Option<Digest> {
     digest(&message.output_directories.first()?.root_directory_digest)
 }
@@ -153,7 +153,7 @@ pub(super) fn took_ms(message: &reapi::ActionResult) -> u64 {
     took.map_or(0, ms).try_into().unwrap_or(0)
 }
 
-/// Returns the result's age. It is zero if the clock of the result's agent was ahead.
+/// Returns the result's age, or zero if clock skew puts the completion time in the future.
 pub(super) fn age(message: &reapi::ActionResult) -> Duration {
     let at = message.execution_metadata.as_ref().and_then(|it| it.execution_completed_timestamp);
     let at = Duration::from_secs(at.map_or(0, |it| it.seconds).try_into().unwrap_or(0));

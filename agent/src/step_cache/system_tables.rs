@@ -1,4 +1,5 @@
-//! Reduces the system's lookup tables to the entries that can matter to a step.
+//! Reduces system files such as `/etc/passwd` and `/etc/ld.so.cache` to the entries that belong in
+//! a step's cache key.
 //!
 //! The C library reads these tables in almost every process, but they differ between any two
 //! machines. Without this reduction, agents could not share results.
@@ -17,8 +18,8 @@ const INDEX_MAGIC: &[u8] = b"glibc-ld.so.cache1.1";
 const INDEX_HEADER_BYTES: usize = 48;
 const INDEX_ENTRY_BYTES: usize = 24;
 
-/// Returns the relevant part of the file at `path`, or `None` if all of it counts. `names` returns
-/// the last component of every path that the step used.
+/// Returns the part of the file at `path` that belongs in the cache key, or `None` if the whole
+/// file does. `names` returns the last component of every path that the step used.
 pub(super) fn reduce<'a>(
     files: &JobFiles,
     path: &str,
@@ -44,16 +45,18 @@ pub(super) fn reduce<'a>(
     })
 }
 
-/// Drops the lines about the job's own user or machine, which have `identity` as a field.
+/// Drops the lines that have `identity` as a field. Those lines describe the job's own user, group
+/// or machine.
 fn without_line(table: &str, separator: char, identity: &str) -> Vec<u8> {
     let others = table.lines().filter(|line| line.split(separator).all(|field| field != identity));
     others.flat_map(|line| [line, "\n"]).collect::<String>().into_bytes()
 }
 
-/// Returns the loader's entries for the libraries that the step looked for. Whether or not the
-/// loader finds a name in its index, it next tries a path that ends in that name.
+/// Returns the entries of `ld.so.cache` for the libraries that the step looked for. `names`
+/// includes every such library, because the dynamic loader tries to open a path that ends in the
+/// library's name whether or not the name is in `ld.so.cache`.
 fn used_libraries(index: &[u8], names: &HashSet<&str>) -> Option<Vec<u8>> {
-    // The index's own tool prints all of it.
+    // `ldconfig` can print the whole index, so a step that uses it depends on every entry.
     if !index.starts_with(INDEX_MAGIC) || names.contains("ldconfig") {
         return None;
     }

@@ -5,8 +5,8 @@ use crate::process::{OutputSink, Stream};
 /// Maximum size of a stored log, in bytes.
 pub(super) const LOG_BYTES_MAX: usize = 64 << 20;
 
-/// Passes output on, and merges the two streams line by line. A workflow command then still starts
-/// a line when the log is replayed.
+/// Forwards a step's output, and records stdout and stderr as one log. The streams are merged by
+/// whole lines, so that each workflow command still starts a line when the log is replayed.
 pub(crate) struct Tee<'a> {
     onward: &'a mut dyn OutputSink,
     /// `None` if the log is too large.
@@ -22,7 +22,8 @@ impl<'a> Tee<'a> {
 
     /// Returns the log, unless it is too large.
     pub(crate) fn finish(mut self) -> Option<Vec<u8>> {
-        // End the last lines, because one may be a command that masks a value.
+        // Terminate each stream's last line, which may be an `add-mask` command that has to take
+        // effect before the log is checked for secrets.
         for stream in [Stream::Out, Stream::Err] {
             if !self.open[stream as usize].is_empty() {
                 self.write(stream, b"\n");

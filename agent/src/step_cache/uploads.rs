@@ -6,7 +6,7 @@ use steading_model::Digest;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-/// Maximum number of concurrent uploads of one job. Each keeps its blobs pinned.
+/// Maximum number of concurrent uploads for one job. Each upload keeps its blobs pinned.
 const UPLOADS_MAX: usize = 8;
 
 /// The pending uploads of one job. Dropping this value cancels them.

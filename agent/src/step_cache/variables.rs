@@ -1,8 +1,9 @@
 //! Decides which of a step's environment variables are part of its keys.
 //!
-//! Reads of variables cannot be observed, so every variable is in the weak key, except the *per-run*
-//! variables that would prevent all hits. A per-run variable joins the weak key if the script,
-//! another variable or `cache.env` names it. It joins the strong key if a file that the step read contains its name.
+//! Reads of variables cannot be observed, so every variable is in the weak key, except the
+//! *per-run* variables such as `GITHUB_SHA`, which would prevent all hits. A per-run variable is
+//! added to the weak key if the script, another variable or `cache.env` names it. A per-run
+//! variable is added to the strong key if its name occurs in a file that the step read.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +11,15 @@ use aho_corasick::{AhoCorasick, Match, MatchKind};
 
 use super::{Request, Uncacheable};
 
-/// A step's variables, divided by how they are keyed.
+/// A step's environment variables, grouped by the key that they belong to.
 #[derive(Debug)]
 pub(super) struct Variables {
     pub(super) keyed: BTreeMap<String, String>,
-    /// The variables that count only if a file names them, in order. There are at most 64.
+    /// The variables that are keyed only if a file names them, sorted by name. There are at most
+    /// 64, so that a `u64` bit mask can represent any subset.
     pub(super) per_run: Vec<(String, String)>,
-    /// Finds the names in `per_run`, and the longer names that contain one of them.
+    /// Finds the names in `per_run`. Longer variable names that start with such a name are
+    /// included, so that `GITHUB_REF_NAME` does not count as a mention of `GITHUB_REF`.
     names: AhoCorasick,
     /// Set if the script, or a variable that would be keyed, holds a secret.
     pub(super) secret: Option<Uncacheable>,
@@ -64,8 +67,9 @@ impl Variables {
 
     /// Returns one bit for each per-run variable that `text` names.
     pub(super) fn mentions(&self, text: &[u8]) -> u64 {
-        // Binaries store strings without separators, so any occurrence counts. Only a plain word,
-        // such as `RUN`, is too often a part of another name.
+        // Binaries store strings without separators, so a name counts even inside a longer word. A
+        // name without an underscore, such as `RUN`, is often part of an unrelated name, so it
+        // counts only if no capital letter or underscore is adjacent.
         let continues = |at: Option<usize>| {
             at.and_then(|at| text.get(at)).is_some_and(|it| it.is_ascii_uppercase() || *it == b'_')
         };
@@ -93,7 +97,8 @@ pub(super) fn holds_secret(name: &str) -> Uncacheable {
     Uncacheable(format!("the variable `{name}` holds a secret"))
 }
 
-/// Whether a word of `script` is `name`, or a prefix of it that ends in `_`, as in `${!GITHUB_@}`.
+/// Whether `script` may refer to the variable `name`. A word matches if it is the full name, the
+/// part before the first `_`, or a prefix that ends in `_`, as in `${!GITHUB_@}`.
 fn names(script: &str, name: &str) -> bool {
     if !script.contains(name.split('_').next().unwrap_or(name)) {
         return false;

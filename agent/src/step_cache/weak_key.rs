@@ -20,7 +20,8 @@ pub(super) struct WeakKey {
     pub(super) parts: Parts,
 }
 
-/// A short hash of each part, by the part's description. It serves to explain a miss.
+/// A short hash of each component of a weak key, indexed by the component's description. These
+/// hashes are used only to explain a miss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Parts(BTreeMap<String, u32>);
 
@@ -40,7 +41,7 @@ impl WeakKey {
         ];
         let variables =
             inspector.variables.keyed.iter().map(|(name, value)| (name, value.as_str()));
-        // The value of a per-run variable may not count, but its presence does.
+        // For a per-run variable, the weak key includes only the name and not the value.
         let per_run = inspector.variables.per_run.iter().map(|(name, _)| (name, "\0"));
         let variables =
             variables.chain(per_run).map(|(name, it)| (format!("the variable `{name}`"), it));

@@ -40,7 +40,7 @@ async fn waiting_step_gets_the_failure_of_the_claim_holder() {
     assert_eq!(waited.end.result.steps[1].exit_code, Some(4));
     assert_eq!(output(&waited), "report\n");
 
-    // Only the jobs that waited share the failure.
+    // A failure is shared only with jobs that waited for the claim, so a later job misses.
     agent.claims = None;
     assert!(!is_hit(&cached_job(script).check_on(&agent, FAILURE).await));
 }

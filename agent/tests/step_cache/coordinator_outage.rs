@@ -58,7 +58,7 @@ async fn step_waiting_for_a_coordinator_can_be_cancelled() {
     tokio::time::timeout(Duration::from_secs(50), cancelled).await.unwrap();
 }
 
-/// Returns a client for `store` whose call number `failing` fails, and a counter of all calls.
+/// Returns a client for `store` that fails only on call number `failing`, and a call counter.
 fn failing_once(store: &Store, failing: usize) -> (RemoteBlobs, Arc<AtomicUsize>) {
     let (cas, calls) = (cache_services(store).cas, Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&calls);

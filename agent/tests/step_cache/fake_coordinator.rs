@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 /// Receives the claim resolutions sent to the fake coordinator.
 pub(crate) struct Coordinator {
     resolutions: mpsc::Receiver<Resolution>,
-    /// The digest that the last failed resolution reported.
+    /// The detail digest of the most recent claim that was resolved as failed.
     pub(crate) detail: String,
     _server: JoinSet<()>,
 }
@@ -47,7 +47,7 @@ impl Coordinator {
         (Self { resolutions, detail: String::new(), _server: server }, claims)
     }
 
-    /// Returns the kind of the next resolution.
+    /// Waits until a job resolves its claim, and returns the kind of resolution.
     pub(crate) async fn resolved(&mut self) -> &'static str {
         let next = tokio::time::timeout(Duration::from_secs(60), self.resolutions.recv());
         match next.await.expect("the claim was not resolved").unwrap() {

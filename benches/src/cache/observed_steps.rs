@@ -63,7 +63,8 @@ impl<'a> Project<'a> {
         Ok(Self { stead, source })
     }
 
-    /// Alternates between uncached runs, misses and hits. A comment in the script causes each miss.
+    /// Alternates between uncached runs, misses and hits. Each miss is forced by changing a comment
+    /// in the script.
     fn compare(&self, name: &str, script: &str, rounds: usize) -> anyhow::Result<()> {
         let mut samples = [Vec::new(), Vec::new(), Vec::new()];
         for round in 0..rounds {
@@ -88,7 +89,8 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
-    /// Times the step between two steps that print the time, so the figure includes one step's start.
+    /// Measures the step's duration from timestamps that the steps before and after it print. The
+    /// result therefore includes the startup time of one additional step.
     fn run_step(&self, script: &str, is_cached: bool, is_hit: bool) -> anyhow::Result<Sample> {
         let now = json!({"run": "echo time=$(date +%s%N)"});
         let step = json!({"run": script, "x-steading": {"cache": is_cached}});
@@ -133,7 +135,8 @@ impl<'a> Project<'a> {
         Ok(())
     }
 
-    /// Completes `command` to a `stead run`. Returns its duration and everything that it printed.
+    /// Appends the arguments of `stead run` to `command` and runs it. Returns the duration and the
+    /// combined stdout and stderr.
     fn run(&self, command: &mut Command, arguments: &[&str]) -> anyhow::Result<(Duration, String)> {
         command.arg("run").args(arguments).args(["--source=.", "--data-dir", "../data"]);
         let start = Instant::now();

@@ -156,8 +156,8 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
     Ok(bytes)
 }
 
-/// Returns a warning for each section of `.steading/overlay.yml` whose workflow does not exist in
-/// `source` and is not called from there.
+/// Returns a warning for each section of `.steading/overlay.yml` whose workflow neither exists in
+/// `source` nor is called by a workflow in `source`.
 ///
 /// # Errors
 ///
@@ -179,7 +179,7 @@ fn check_sections_with(
         let known = Vec::from_iter(known.iter().cloned());
         check_overlay(overlay, &known, &|name| source.join(name).is_file())
     };
-    // Read the other workflows only if some section is still unaccounted for.
+    // Read the other workflows only if some section matches none of the known workflows.
     if check(&known)?.is_empty() {
         return Ok(Vec::new());
     }

@@ -31,8 +31,8 @@ impl Pipeline {
         mut default: CacheSpec,
         repeatable: Option<bool>,
     ) -> Vec<StepSpec> {
-        // These jobs exist to change the outside world, so a hit must never replace a step that
-        // contacts an outside host, unless that step's own settings allow it.
+        // Deployments and non-repeatable jobs exist for their external side effects. A hit must not
+        // skip a step that contacts an outside host, unless the step itself sets `network`.
         if job.environment.is_some() || repeatable == Some(false) {
             default.network_max_age_s = None;
         }

@@ -33,8 +33,9 @@ fn signals_variables_and_input_of_the_agent() {
 
 /// Each case is a script and a shell command that changes how the agent starts.
 ///
-/// Caches all scripts with a normal agent first. Then applies each change on its own, so that a miss
-/// for one change cannot hide a wrong hit for another, and compares with an uncached run.
+/// Caches all scripts with a normal agent first. Then applies each change separately and compares
+/// the output with an uncached run. If the changes were combined, a miss caused by one change could
+/// hide a wrong hit for another.
 fn check(cases: &[(&str, &str)]) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");

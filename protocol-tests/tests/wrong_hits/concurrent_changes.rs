@@ -76,8 +76,8 @@ fn tool(time: &str, when: &str, steps: &str) {
     assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
-/// A background process from an earlier step writes to the workspace. It needs `--host-env` to see
-/// the step's processes.
+/// A background process from an earlier step writes to the workspace. The background process needs
+/// `--host-env` to see the cached step's processes.
 #[test]
 fn input_that_changes_while_the_step_runs() {
     for (test, cache) in [(3, "true"), (4, "{inputs: [in.txt], outputs: [out.txt]}")] {

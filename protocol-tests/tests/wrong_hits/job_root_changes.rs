@@ -1,5 +1,5 @@
-//! Tests cached steps of a job that changed its own copy of the system. The steps see that copy, and
-//! only the changes that they use cause a miss.
+//! Tests cached steps in a job that has modified its private root file system. The steps see the
+//! modifications, and a modification causes a miss only if a step uses the modified file.
 
 use steading_capabilities::skip;
 use steading_protocol_tests::isolated_machine::{Machine, cached, pipeline};
@@ -97,8 +97,8 @@ fn cached_step_runs_in_the_disposable_root_of_a_farm_job() {
         }
         assert_eq!(code, Some(0), "{summary}{log}");
         assert_eq!(output, ["0", "hidden", "installed 600 123:456", "job"], "{log}");
-        // `sudo` runs its command outside the step, so only the other two steps are cached. `kill`
-        // does not prevent that, because the job has no other processes.
+        // `sudo` runs its command outside the step's process tree, so only the other two steps are
+        // cached. Calling `kill` does not prevent caching, because the job has no other processes.
         let summary: serde_json::Value = serde_json::from_str(&summary).expect("a summary");
         assert_eq!(summary["cacheable"]["hit"], hits, "{log}");
     }

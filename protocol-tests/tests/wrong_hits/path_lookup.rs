@@ -139,8 +139,8 @@ fn source_selects_another_python_through_pyenv() {
     });
 }
 
-/// Runs a cached step, the command `between`, and the same step again in one job. The steps are so
-/// close that the agent might reuse the state that it recorded for the first step.
+/// Runs a cached step, the command `between`, and the same step again in one job. The steps run in
+/// such quick succession that the agent might reuse the file state recorded for the first step.
 fn twice(machine: &Machine, before: &str, script: &str, between: &str) {
     let step = cached(&format!("{script} > out.txt 2>&1 || echo none > out.txt"));
     let step = step.replace("in.txt", ".python-version");

@@ -75,8 +75,8 @@ fn step_that_works_outside_the_workspace() {
     }
 }
 
-/// The hit's last output is on a file system that has become full or read-only, so the hit fails
-/// after its other changes. These must be undone before the step executes.
+/// The hit's last output is on a file system that has become full or read-only, so the restore
+/// fails partway. The changes already made must be rolled back before the step executes.
 #[test]
 fn hit_that_cannot_be_applied_is_rolled_back() {
     for options in ["size=4k", "ro"] {

@@ -22,7 +22,8 @@ const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"]
 pub(crate) struct CacheServices {
     /// Uploads step results in the background. `None` if the coordinator runs in this process.
     pub(crate) write_behind: Option<Arc<Uploads>>,
-    /// The prefix of the REAPI instance names that the job may use. `None` if `cache_proxy` is.
+    /// The prefix of the REAPI instance names that the job may use. `None` if the job has no cache
+    /// proxy.
     pub(crate) tool_scope: Option<String>,
     /// The cache proxy. `None` for a run from release 0.1.0, which had no projects.
     pub(crate) cache_proxy: Option<Arc<JobCacheProxy>>,

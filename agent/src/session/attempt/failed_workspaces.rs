@@ -94,7 +94,8 @@ fn move_away(
     fs::set_permissions(enter_script_path, Permissions::from_mode(0o700))
 }
 
-/// Replaces the path `from` in `text`, except where it is only part of another path's name.
+/// Replaces the path `from` with `to` in `text`. Skips matches that are part of an unrelated path,
+/// such as `/a` in `/ab` or `/b/a`.
 fn replace_path(text: &str, from: &str, to: &str) -> String {
     let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
     let (mut replaced, mut copied) = (String::new(), 0);

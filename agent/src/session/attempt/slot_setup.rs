@@ -143,7 +143,8 @@ fn features_for(agent: &Agent, job: &JobSpec, workspace: &Workspace) -> Option<F
             _ => wanted,
         });
     }
-    // Caches identify files by path, so slots and agents share results only at constant paths.
+    // Caches identify files by absolute path, so slots and agents can share results only if every
+    // job sees its directories at the same paths.
     let needs_paths = workspace.has_home() || job.steps.iter().any(|step| step.cache.is_some());
     let is_possible = job.container.is_none() && !agent.config.isolation.needs_host_sudo;
     (needs_paths && is_possible).then(Features::default)

@@ -90,7 +90,8 @@ impl<'a> Planner<'a> {
         let Some(default) = self.pipeline.cache_default(job, self.scope.cache.as_deref()) else {
             return self.budget.share(&job.steps, legs);
         };
-        // Count the copies of the default's entries before allocating them.
+        // Every step gets a copy of the default's entries. Charge the copies to the size budget
+        // before allocating them.
         self.budget.add_bytes(default.inherited_bytes() * job.steps.len())?;
         let repeatable = job.repeatable.or(self.scope.repeatable);
         let steps = self.pipeline.steps_with_cache_default(job, default, repeatable);

@@ -243,8 +243,9 @@ impl<'a> Planner<'a> {
         let none_is_wanted = legs.as_ref().err().cloned();
         let without_identity =
             self.permissions(job).is_none_or(|it| it.level(ID_TOKEN) != Level::Write);
-        // An identity token states that a workflow of another repository ran as written, which a
-        // caller's `ignore` or `network` setting could make untrue.
+        // An OIDC token attests that a workflow from another repository ran as written. The
+        // caller's `ignore` or `network` setting could cause that workflow's steps to be skipped,
+        // so a remote workflow that may request a token does not inherit the cache default.
         let cache = self.pipeline.cache_default(job, self.scope.cache.as_deref());
         let cache = cache.filter(|_| without_identity || !call.is_remote()).map(Rc::new);
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {

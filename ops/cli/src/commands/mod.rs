@@ -86,8 +86,8 @@ pub enum TopLevelCommand {
     Lint(args::Lint),
     /// Check which job features this machine supports
     ///
-    /// Checks for Git, Node.js, Docker, Podman, cgroups, job isolation, and the step cache. Suggests
-    /// a fix for each missing feature. Exits with 0 even if features are missing.
+    /// Checks for Git, Node.js, Docker, Podman, cgroups, job isolation, and the step cache.
+    /// Suggests a fix for each missing feature. Exits with 0 even if features are missing.
     #[command(after_help = examples!["stead doctor"])]
     Doctor(local::doctor::Doctor),
     /// Evaluate a workflow expression

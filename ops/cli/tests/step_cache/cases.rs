@@ -1,4 +1,5 @@
-//! Runs a table of cached steps, one job for each, and compares them with uncached runs.
+//! Runs table-driven tests of cached steps, with one job per case, and compares the output with
+//! uncached runs.
 
 use serde_json::{Map, Value, json};
 
@@ -9,7 +10,7 @@ use crate::support::{CommandOutput, TestDir};
 #[derive(Clone, Copy)]
 pub(super) struct Case {
     pub(super) name: &'static str,
-    /// The script before the cached step. No other step gets the variable `V`.
+    /// The script that runs before the cached step. Only this script receives the variable `V`.
     pub(super) setup: &'static str,
     pub(super) step: &'static str,
     /// The step's `cache` setting, as JSON.
@@ -78,7 +79,7 @@ impl Expect {
 
 fn project(cases: &[Case], is_cached: bool) -> TestDir {
     let job = |case: &Case| {
-        // The comment keeps jobs with the same script from sharing results.
+        // Put the case's name in a shell comment, so that identical scripts do not share results.
         let mut step = json!({"name": "subject", "run": format!("# {}\n{}", case.name, case.step)});
         if is_cached {
             step["x-steading"] = json!({"cache": case.cache.parse::<Value>().unwrap()});

@@ -5,7 +5,8 @@ use serde_json::json;
 use super::run_with;
 use crate::support::{CommandOutput, TestDir, job_visible_dir};
 
-/// Each step finishes only when enough of the others have started.
+/// Each step waits until enough of the other jobs' steps have started, so the test would time out
+/// if the steps ran one after another.
 #[test]
 fn uncacheable_identical_steps_do_not_run_one_after_another() {
     const JOBS: usize = 20;
@@ -13,10 +14,11 @@ fn uncacheable_identical_steps_do_not_run_one_after_another() {
         format!("echo >> {file}; until [ $(wc -l < {file}) -ge {jobs} ]; do sleep 0.5; done")
     };
     for script in [
-        // Opening a pipe releases the waiting jobs while the claim holder is still running.
+        // Opening a FIFO makes the step uncacheable immediately, which releases the waiting jobs
+        // while the claim holder is still running.
         format!(": <> pipe; {}", meet("started", JOBS)),
-        // A masked value is noticed after the step, so the first job finishes alone. A job that
-        // arrives after that may have to wait for a second claim holder.
+        // `add-mask` is detected only after the step has ended, so the first job must finish on its
+        // own. Late jobs may wait for a second claim holder, so only half must run together.
         format!(
             "echo ::add-mask::hunter22; if mkdir first; then sleep 2; else {}; fi",
             meet("started", JOBS / 2)

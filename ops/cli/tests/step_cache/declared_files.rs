@@ -23,7 +23,7 @@ fn step_sees_earlier_files_under_its_outputs() {
             check: "stat -c %a site; cat site/*",
             ..base
         },
-        // The other name of the output is undone after the step.
+        // `app` must survive although its other hard link, `deps/a`, is removed after the step.
         Case {
             name: "hard-link",
             step: "mkdir deps; echo binary > deps/a; ln deps/a app",

@@ -36,7 +36,7 @@ const SCENARIOS: [(&str, [&str; 3]); 60] = [
     ("home", ["echo x > ~/.settings", "sh settings.sh > out", "cat out; rm ~/.settings"]),
     ("letters", ["echo", "printf 'ä' | LANG=C wc -m > out", "cat out"]),
     ("tools", ["echo", "for t in tools/*; do sh $t; done > out", "cat out"]),
-    // Without root, `PATH` has a directory whose name depends on the data directory.
+    // Without root, `PATH` has an entry that depends on the data directory, so `sed` removes it.
     (
         "env",
         [

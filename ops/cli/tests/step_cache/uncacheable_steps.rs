@@ -21,7 +21,7 @@ fn uncacheable_step_has_its_usual_effects() {
             expect: NotCached("mask"),
             ..CASE
         },
-        // The process starts programs and opens files after its step has finished.
+        // The leftover process starts programs and opens files after its step has finished.
         Case {
             name: "leftover",
             setup: "echo $V > data",

@@ -35,7 +35,7 @@ fn per_run_variable_is_in_the_key_only_if_it_is_named() {
         ),
         ("sh -c \"$COMMAND\"\n        env: {COMMAND: echo $GITHUB_REF_NAME}", "true", "v2"),
         (computed, "{env: [GITHUB_REF_NAME]}", "v2"),
-        // The file that names the variable is not read.
+        // The step lists the file that names the variable, but does not read the file.
         ("ls vendor > /dev/null; echo v1", "true", "v1"),
     ] {
         let place = TestDir::empty();

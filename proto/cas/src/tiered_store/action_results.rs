@@ -75,8 +75,8 @@ impl TieredStore {
         Ok(found)
     }
 
-    /// Like [`ActionCache::find`](crate::ActionCache::find), for any backing tier. It reads the object
-    /// store even for a recently used entry, so it sees what other coordinators have written.
+    /// Like [`ActionCache::find`](crate::ActionCache::find), for any backing tier. This method
+    /// reads the object store even for a recently used entry, to see writes by other coordinators.
     pub(crate) async fn find(
         &self,
         scope: &str,

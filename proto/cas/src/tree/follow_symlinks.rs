@@ -47,8 +47,8 @@ pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 ///
 /// # Errors
 ///
-/// Same as [`super::snapshot_dir`], as well as [`TreeError::Io`] if a link's target cannot be opened,
-/// and [`TreeError::TooManySymlinks`].
+/// Same as [`super::snapshot_dir`], as well as [`TreeError::Io`] if a link's target cannot be
+/// opened, and [`TreeError::TooManySymlinks`].
 pub fn capture_followed(
     store: &Store,
     dir: &Dir,

@@ -3,8 +3,9 @@
 /// Selects between copies and hard links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaterializeMode {
-    /// Copies that their owner may modify, with mode 0644 or 0755. All get the time at which
-    /// writing began, so that build tools do not see the order in which threads wrote them.
+    /// Copies that their owner may modify, with mode 0644 or 0755. All copies get the same
+    /// modification time, the start of materialization, so that build tools do not see the order in
+    /// which threads wrote the files.
     Writable,
     /// Hard links to the store's files, with mode 0444 or 0555 and dated 2000-01-01. Use this only
     /// for directories that jobs see through a read-only mount, because writing to such a file

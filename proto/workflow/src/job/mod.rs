@@ -487,8 +487,8 @@ pub struct CacheSpec {
     /// can be absolute, relative to the workspace, or start with `~/`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignore: Vec<String>,
-    /// Set by `network: false`, which blocks outside hosts. Without any `network` setting, the step
-    /// has the network, but a result that used it is not stored.
+    /// Set by `network: false`, which blocks outside hosts. Without a `network` setting, the step
+    /// can use the network, but its result is not stored if the step contacts an outside host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub blocks_network: bool,
 }
@@ -499,7 +499,7 @@ impl CacheSpec {
         Self { whole: true, ..Self::default() }
     }
 
-    /// The total size of the entries that steps inherit if these settings are a default.
+    /// The total size in bytes of the entries that each step inherits if this is a cache default.
     pub fn inherited_bytes(&self) -> usize {
         self.ignore.iter().chain(&self.env).map(String::len).sum()
     }

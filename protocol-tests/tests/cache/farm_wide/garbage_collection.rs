@@ -86,8 +86,8 @@ fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
             garbage.exists(),
         ));
     }
-    // Three blobs are deleted: the garbage blob, and the actions of the cached step's index and
-    // result. Those two are needed only to write the entries, not to read them.
+    // Three blobs are deleted: the garbage blob, and the two `Action` messages for the cached
+    // step's index and result entries. The messages are needed only to write the entries.
     assert_eq!(deleted, [(0, true), (0, true), (3, true), (3, false), (0, false)]);
     assert_eq!(files(&origin.join("cas")).len(), needed.len() - 2);
     assert!(cluster.stead(&["logs", &lost]).contains("said-42"));

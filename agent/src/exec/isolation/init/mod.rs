@@ -94,7 +94,7 @@ fn id_map(ids: Ids, user: u32) -> io::Result<String> {
                 |it: Range<u32>| format!("{} {} {}\n", it.start, first + it.start - 1, it.len());
             format!("0 {} 1\n{user} {user} 1\n{}", ids.root(), String::from_iter(others.map(line)))
         }
-        // Leave out the users of other jobs, and the owner of the job's directory.
+        // Do not map the UIDs of other jobs or the UID that owns the job's directory.
         Ids::Pod => {
             let (low, high) = (FIRST_IN_SMALL_NAMESPACE, RESERVED_LAST + 1);
             format!("0 0 {low}\n{user} {user} 1\n{high} {high} {}\n", SUBORDINATES - high)

@@ -1,4 +1,5 @@
-//! Tests merged trees, timestamps, modes, the reject filter, and files that change during a capture.
+//! Tests merged trees, timestamps, modes, the reject filter, and files that change during a
+//! capture.
 
 use super::*;
 use crate::fs::hash_cache::FileToHash;

@@ -301,7 +301,8 @@ pub(crate) fn check_sections(
         if !is_workflow_name(&name) || is_known || exists(&name) {
             continue;
         }
-        // Only a run can tell which workflows are called by a workflow of another repository.
+        // A workflow from another repository may call this file. Such indirect calls are known only
+        // at run time, so the warning must not claim that the section is ignored.
         let repository = repository_of(&name);
         let (message, hint) = match repository {
             Some(_) if files.iter().any(|file| repository_of(file) == repository) => (
