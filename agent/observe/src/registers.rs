@@ -6,7 +6,8 @@ pub(crate) use aarch64::Restarter;
 #[cfg(target_arch = "x86_64")]
 pub(crate) use x86_64::Restarter;
 
-/// The kernel decides after the stop, by the error number in the result register.
+/// On x86-64, the kernel decides whether to restart a call after the signal-delivery stop, based on
+/// the error number in the result register. The tracer can therefore change that number.
 #[cfg(target_arch = "x86_64")]
 mod x86_64 {
     use std::mem::offset_of;
@@ -18,11 +19,10 @@ mod x86_64 {
     use crate::sys::{self, Resume};
     use crate::thread::Thread;
 
-    /// Restarts if the handler has `SA_RESTART`.
+    /// The kernel restarts the call if the handler has `SA_RESTART`.
     const ERESTARTSYS: i64 = 512;
-    /// Always restarts.
-    const ERESTARTNOINTR: i64 = 513;
-    /// Restarts if no handler runs.
+    const ERESTARTNOINTR: i64 = sys::ERESTARTNOINTR as i64;
+    /// The kernel restarts the call if no handler runs.
     const ERESTARTNOHAND: i64 = 514;
     const EINTR: i64 = libc::EINTR as i64;
 
@@ -44,7 +44,8 @@ mod x86_64 {
             let arguments = [saved.rdi, saved.rsi, saved.rdx, saved.r10, saved.r8, saved.r9];
             let error = match (saved.rax as i64).wrapping_neg() {
                 ERESTARTSYS if must_restart(number, arguments) => ERESTARTNOINTR,
-                // The kernel discards an ignored signal early, except for a tracee.
+                // An ignored signal normally interrupts nothing, but the kernel does deliver it to
+                // a tracee. Restart the wait, so that tracing causes no extra `EINTR`.
                 EINTR if waits_without_timeout(number, arguments) => ERESTARTNOHAND,
                 _ => return resume,
             };
@@ -53,7 +54,8 @@ mod x86_64 {
             resume
         }
 
-        /// Returns whether a wait status is a stop that this restarter caused. It causes none.
+        /// Returns whether a wait status is a stop that this restarter caused. The x86-64 restarter
+        /// never causes a stop.
         pub(crate) fn complete(&mut self, _: Thread, _: i32) -> bool {
             false
         }
@@ -76,9 +78,10 @@ mod x86_64 {
     }
 }
 
-/// The kernel rewinds to the system call before the stop. It undoes that after the stop if the
-/// handler lacks `SA_RESTART`, by a value that a tracer cannot change. The tracee is therefore
-/// stopped again at the start of the handler, and the context that the handler returns to is edited.
+/// On AArch64, the kernel rewinds the program counter to the system call before the signal-delivery
+/// stop. If the handler lacks `SA_RESTART`, the kernel reverts the rewind after the stop, based on
+/// a value that a tracer cannot change. The tracer therefore stops the tracee again at the start of
+/// the handler, and edits the saved context to which the handler returns.
 #[cfg(target_arch = "aarch64")]
 mod aarch64 {
     use std::collections::HashMap;

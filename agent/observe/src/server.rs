@@ -1,5 +1,6 @@
-//! The loop that answers trapped calls. An observed thread waits for each round, so a typical round
-//! allocates nothing and makes three system calls: receive, read the path, and respond.
+//! The loop that responds to trapped calls. The calling thread is blocked until the response, so a
+//! typical iteration allocates nothing and makes three system calls: receive, read the path, and
+//! respond.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,7 +30,8 @@ impl<O: Observer> Record<O> {
         Self { observer, gap: None, has_panicked: false }
     }
 
-    /// Shows a call to the observer. Returns its verdict, and the reason if an access was missed.
+    /// Passes a call to the observer. Returns the observer's verdict and, if an access could not be
+    /// reported, the reason.
     fn observe(
         &mut self,
         request: &Request,
@@ -58,15 +60,15 @@ impl<O: Observer> Record<O> {
     }
 }
 
-/// Answers calls until the last observed process has gone. Once the record has been taken, all
-/// calls are allowed.
+/// Responds to calls until the last observed process has exited. After the session has taken the
+/// record, all calls are allowed without being recorded.
 pub(crate) fn serve<O: Observer>(
     listener: &OwnedFd,
     record: &Mutex<Option<Record<O>>>,
     tracer: &Tracer,
 ) {
     let listener = listener.as_fd();
-    // Older kernels reject this, and are only slower.
+    // Kernels before 6.6 reject this optimization, which affects only speed.
     let _ = sys::wake_synchronously(listener);
     let mut buffers = [PathBuffer::new(), PathBuffer::new()];
     while let Some(libc::seccomp_notif { id, pid, data, .. }) = next(listener) {
@@ -74,20 +76,22 @@ pub(crate) fn serve<O: Observer>(
             ARCHITECTURE => Call::from_number(data.nr.into()),
             _ => Some(Call::Unsupported("the step ran a 32-bit program")),
         };
-        // A debugger cancels a call by making its number negative.
+        // An untrapped number can arrive because a debugger cancels a call by making its number
+        // negative.
         let Some(call) = call else {
             respond(listener, id, Verdict::Allow);
             continue;
         };
         let request = Request { thread: Thread(pid), call, arguments: data.args };
-        // The lock is held past the response, so that a session cannot finish without this gap.
+        // Hold the lock until any gap is recorded below. Otherwise the session could finish after
+        // the response and return a record that wrongly appears complete.
         let mut record = record.lock();
         let (verdict, gap) = match record.as_mut() {
             Some(record) => record.observe(&request, &mut buffers),
             None => (Verdict::Allow, None),
         };
         // If the response fails, the call does not run, so nothing is missed.
-        if tracer.admit(&request, || respond(listener, id, verdict))
+        if tracer.admit(&request, verdict, |verdict| respond(listener, id, verdict))
             && let (Some(record), Some(gap)) = (record.as_mut().filter(|it| it.gap.is_none()), gap)
         {
             record.observer.missed(gap);
@@ -119,7 +123,7 @@ fn next(listener: BorrowedFd<'_>) -> Option<libc::seccomp_notif> {
     }
 }
 
-/// Returns whether the caller was still waiting.
+/// Sends the verdict, and returns whether the calling thread was still waiting for it.
 fn respond(listener: BorrowedFd<'_>, id: u64, verdict: Verdict) -> bool {
     let (error, flags) = match verdict {
         Verdict::Allow => (0, libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32),

@@ -21,8 +21,8 @@ use crate::tracer::Tracer;
 /// How long [`Session::finish`] waits for processes that outlive the main process.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long [`Session::finish`] waits for the handshake to end. It ends when the launcher exits, so
-/// this matters only if another process has connected instead.
+/// How long [`Session::finish`] waits for the handshake to end. The handshake ends at the latest
+/// when the launcher exits, so this timeout matters only if another process has connected instead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait before accepting again if descriptors or memory have run out.
@@ -32,8 +32,8 @@ const NOT_CONNECTED: &str = "the step ended before it could be observed";
 
 /// The observation of one program and its descendants.
 ///
-/// Its threads end when the last observed process has gone. They outlive the session if necessary,
-/// because a trapped call fails once nobody answers it.
+/// The session's threads end when the last observed process has exited. The threads outlive the
+/// session if necessary, because trapped calls fail once the seccomp listener is closed.
 #[derive(Debug)]
 pub struct Session<O> {
     socket: Arc<UnixListener>,
@@ -70,7 +70,7 @@ struct Observed {
 
 impl<O: Observer> Session<O> {
     /// Waits in the background for one launcher to connect, and observes the program that it runs.
-    /// If observing is impossible, the program runs unobserved and [`Finished::gap`] gives the reason.
+    /// If observing is impossible, the program runs unobserved and [`Finished::gap`] says why.
     ///
     /// The launcher must not be a direct child of this process, because the kernel would mix the
     /// tracer's events with the child's exit status.
@@ -142,7 +142,7 @@ impl Observed {
             }
         }
         let names = self.tracer.running();
-        let may_be_zombies = !releases_filter_at_exit() && !self.tracer.is_detached();
+        let may_be_zombies = !releases_filter_at_exit() && !self.tracer.has_released();
         if names.is_empty() && !may_be_zombies && !self.has_ended(Duration::ZERO) {
             return vec!["unknown".to_owned()];
         }
@@ -177,14 +177,14 @@ fn attach(channel: &Channel) -> Result<Tracer, String> {
     match Thread(peer).status("PPid") {
         None => Err("its process is not visible to the agent".to_owned()),
         Some(parent) if parent == std::process::id().to_string() => {
-            Err("its process is a direct child of the agent".to_owned())
+            Err("the agent cannot trace its own child process".to_owned())
         }
         Some(_) => Tracer::attach(peer).map_err(|error| format!("cannot trace it: {error}")),
     }
 }
 
-/// Returns `None` once the socket has been shut down. Giving up earlier would leave the launcher
-/// waiting forever.
+/// Accepts a connection, or returns `None` once the socket has been shut down. Other errors are
+/// retried, because the launcher would otherwise wait forever.
 #[expect(clippy::disallowed_methods, reason = "this runs on the session's own thread")]
 fn accept(socket: &UnixListener) -> Option<UnixStream> {
     loop {

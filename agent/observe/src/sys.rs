@@ -11,6 +11,9 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction
 
 const SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP: c_ulong = 1;
 
+/// The kernel's internal error that restarts a system call after any signal or ptrace stop.
+pub(crate) const ERESTARTNOINTR: c_int = 513;
+
 /// Installs a filter on the calling thread and returns its listener, which closes on `exec`.
 pub(crate) fn install_filter(filter: &[libc::sock_filter], flags: c_ulong) -> nix::Result<OwnedFd> {
     let len = filter.len().try_into().map_err(|_| Errno::E2BIG)?;
@@ -24,7 +27,8 @@ pub(crate) fn install_filter(filter: &[libc::sock_filter], flags: c_ulong) -> ni
     Ok(unsafe { OwnedFd::from_raw_fd(listener) })
 }
 
-/// Makes the caller and the listening thread hand one CPU back and forth. Requires Linux 6.6.
+/// Makes the kernel switch directly between a trapped thread and the listening thread on the same
+/// CPU, which reduces latency. Requires Linux 6.6.
 pub(crate) fn wake_synchronously(listener: BorrowedFd<'_>) -> nix::Result<()> {
     let (request, flags) =
         (libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS, SECCOMP_USER_NOTIF_FD_SYNC_WAKE_UP);
@@ -86,10 +90,12 @@ pub(crate) fn first_bytes(
     copied
 }
 
-/// How a stopped tracee goes on. The number is the signal to deliver, or zero.
+/// How to resume a stopped tracee. The number is the signal to deliver, or zero.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Resume {
     Continue(c_int),
+    /// Continues without a tracer.
+    Detach(c_int),
     #[cfg(target_arch = "aarch64")]
     Step(c_int),
     /// Stays stopped until `SIGCONT` arrives.
@@ -99,6 +105,7 @@ pub(crate) enum Resume {
 pub(crate) fn resume(thread: u32, how: Resume) -> nix::Result<()> {
     let (request, signal) = match how {
         Resume::Continue(signal) => (libc::PTRACE_CONT, signal),
+        Resume::Detach(signal) => (libc::PTRACE_DETACH, signal),
         #[cfg(target_arch = "aarch64")]
         Resume::Step(signal) => (libc::PTRACE_SINGLESTEP, signal),
         Resume::Listen => (libc::PTRACE_LISTEN, 0),
@@ -128,7 +135,8 @@ pub(crate) fn wait_for_tracee() -> nix::Result<(u32, c_int)> {
     Ok((Errno::result(thread)? as u32, status))
 }
 
-/// The signal that [`interrupt`] sends. It is ignored by default, so handling it changes little.
+/// The signal that [`interrupt`] sends. `SIGURG` is ignored by default, so installing an empty
+/// handler has little effect on the rest of the process.
 pub(crate) const INTERRUPT: Signal = Signal::SIGURG;
 
 /// Makes the current system call of a thread in this process fail with `EINTR`.

@@ -167,6 +167,17 @@ impl Thread {
         pidfd_getfd(process, descriptor, PidfdGetfdFlags::empty()).ok()
     }
 
+    /// Finds the candidate that has the ID `id` in this thread's PID namespace.
+    pub(crate) fn find(self, id: u32, candidates: Vec<Self>) -> Option<Self> {
+        let (depth, id) = (self.status("NSpid")?.split_whitespace().count() - 1, id.to_string());
+        let namespace = |thread: Self| fs::read_link(format!("/proc/{}/ns/pid", thread.0)).ok();
+        let has_id = |thread: &Self| {
+            thread.status("NSpid").is_some_and(|ids| ids.split_whitespace().nth(depth) == Some(&id))
+        };
+        // Sibling namespaces use the same IDs, so prefer this thread's own namespace.
+        candidates.into_iter().filter(has_id).max_by_key(|it| namespace(*it) == namespace(self))
+    }
+
     /// A field of the thread's `status` file.
     pub(crate) fn status(self, name: &str) -> Option<String> {
         field(&format!("/proc/{}/status", self.0), name)

@@ -1,12 +1,16 @@
 //! A thread that traces the observed processes in order to see their signals.
 //!
-//! A signal withdraws a call that waits for the server, and the call then fails with `EINTR` if the
-//! handler lacks `SA_RESTART`. Programs do not expect that from calls such as `stat`. The tracer
-//! restarts such calls. Its tracees stop only for signals and new threads, not for system calls.
+//! A signal *withdraws* (cancels) a trapped call that is waiting for the observer's response. The
+//! call then fails with `EINTR` if the handler lacks `SA_RESTART`. Programs do not expect `EINTR`
+//! from calls such as `stat`, so the tracer restarts withdrawn calls. Tracees stop only for signals
+//! and new threads, not for system calls.
+//!
+//! A thread can have only one tracer. If the step wants to trace one of its own threads, as debuggers
+//! and LeakSanitizer do, the tracer releases that thread and keeps the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -20,13 +24,16 @@ use parking_lot::Mutex;
 use crate::calls::Call;
 use crate::decode::Request;
 use crate::registers::Restarter;
-use crate::restart;
-use crate::sys::{self, Resume};
+use crate::sys::{self, ERESTARTNOINTR, Resume};
 use crate::thread::Thread;
+use crate::{Verdict, restart};
 
-/// How long [`Tracer::detach`] waits for the tracer thread to end, and how often it interrupts it.
+/// How long to wait for the tracer thread to stop a tracee or to end, and how often to wake it.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 const DETACH_INTERVAL: Duration = Duration::from_micros(200);
+
+/// How long to wait for a tracee to stop. A thread that waits in `vfork` cannot stop.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct Tracer {
@@ -37,7 +44,14 @@ pub(crate) struct Tracer {
 
 #[derive(Debug, Default)]
 struct Shared {
+    /// Tells the tracer thread to end.
     is_detached: AtomicBool,
+    /// Whether some threads of the step may be untraced.
+    has_released: AtomicBool,
+    /// The tracee that the tracer thread must stop next, or zero.
+    to_stop: AtomicU32,
+    /// The tracee that the tracer thread must release at its next stop, or zero.
+    to_release: AtomicU32,
     /// The known threads, each with the inode of the socket on which it was last allowed to
     /// connect or send.
     threads: Mutex<HashMap<u32, Option<u64>>>,
@@ -65,45 +79,56 @@ impl Tracer {
         Ok(Self { shared, handle, id })
     }
 
-    /// Prepares for a trapped call to run, and calls `respond`, whose result is returned.
-    pub(crate) fn admit(&self, request: &Request, respond: impl FnOnce() -> bool) -> bool {
-        if let Call::Ptrace = request.call {
-            // A process can have only one tracer, and the step needs to be that tracer.
-            self.detach();
+    /// Answers a trapped call through `respond`. Returns whether the caller was still waiting.
+    pub(crate) fn admit(
+        &self,
+        request: &Request,
+        verdict: Verdict,
+        respond: impl FnOnce(Verdict) -> bool,
+    ) -> bool {
+        if let Some(tracee) = self.wanted_tracee(request) {
+            self.request_release(tracee);
+            if tracee.0 == request.thread.0 {
+                // The caller stops only after it has got an answer. It then repeats the call.
+                let was_waiting = respond(Verdict::Deny(ERESTARTNOINTR));
+                self.await_release();
+                return was_waiting;
+            }
+            self.await_release();
         }
-        if self.is_detached() {
-            self.shared.threads.lock().insert(request.thread.0, None);
-        } else if request.call.transmits() {
+        if request.call.transmits() {
             let socket = request.thread.socket(request.arguments[0] as i32).ok();
-            // The tracer thread must not see the running call before this entry.
+            // Hold the lock across the response, so that the tracer thread cannot handle a signal
+            // for this call before the socket is recorded.
             let mut threads = self.shared.threads.lock();
-            let is_running = respond();
+            let is_running = respond(verdict);
             threads.insert(request.thread.0, socket.filter(|_| is_running));
             return is_running;
         }
-        respond()
+        if self.has_released() {
+            self.shared.threads.lock().entry(request.thread.0).or_default();
+        }
+        respond(verdict)
     }
 
     /// Releases all tracees by ending the tracer thread. The kernel then detaches them without
     /// stopping them, and delivers the signals for which they had stopped.
     pub(crate) fn detach(&self) {
-        if self.shared.is_detached.swap(true, Ordering::SeqCst) || self.handle.is_finished() {
-            return;
-        }
-        // A signal may arrive just before the thread blocks, so it is repeated. Joining would not
-        // do, because that returns before the kernel has detached the tracees.
-        let start = Instant::now();
-        while sys::interrupt(self.id.as_raw()).is_ok() && start.elapsed() < DETACH_TIMEOUT {
-            thread::park_timeout(DETACH_INTERVAL);
+        self.shared.has_released.store(true, Ordering::SeqCst);
+        self.shared.is_detached.store(true, Ordering::SeqCst);
+        // Joining the thread would return before the kernel has detached the tracees.
+        if !self.handle.is_finished() {
+            self.wake_until(DETACH_TIMEOUT, || false);
         }
     }
 
-    pub(crate) fn is_detached(&self) -> bool {
-        self.shared.is_detached.load(Ordering::SeqCst)
+    /// Whether some threads of the step may be untraced.
+    pub(crate) fn has_released(&self) -> bool {
+        self.shared.has_released.load(Ordering::SeqCst)
     }
 
-    /// The names of the running processes. After [`detach`](Self::detach), a new process is known
-    /// only once it has made a trapped call.
+    /// The names of the running processes. An untraced process is known only once it has made a
+    /// trapped call.
     pub(crate) fn running(&self) -> Vec<String> {
         let threads: Vec<_> = self.shared.threads.lock().keys().copied().map(Thread).collect();
         let processes: BTreeMap<u32, String> = (threads.into_iter())
@@ -115,11 +140,59 @@ impl Tracer {
             .collect();
         processes.into_values().collect()
     }
+
+    /// Returns the tracee of this tracer that a `ptrace` call wants to trace.
+    fn wanted_tracee(&self, request: &Request) -> Option<Thread> {
+        let Request { thread, call: Call::Ptrace, arguments } = *request else { return None };
+        let wanted = match arguments[0] as u32 {
+            libc::PTRACE_TRACEME => thread,
+            libc::PTRACE_ATTACH | libc::PTRACE_SEIZE => {
+                let known = Vec::from_iter(self.shared.threads.lock().keys().copied().map(Thread));
+                thread.find(arguments[1] as u32, known)?
+            }
+            _ => return None,
+        };
+        (wanted.status("TracerPid")? == self.id.to_string()).then_some(wanted)
+    }
+
+    /// Returns once a stop is pending for `tracee`.
+    fn request_release(&self, tracee: Thread) {
+        self.shared.has_released.store(true, Ordering::SeqCst);
+        self.shared.to_release.store(tracee.0, Ordering::SeqCst);
+        self.shared.to_stop.store(tracee.0, Ordering::SeqCst);
+        self.wake_until(DETACH_TIMEOUT, || self.shared.to_stop.load(Ordering::SeqCst) == 0);
+    }
+
+    fn await_release(&self) {
+        let is_released = || self.shared.to_release.load(Ordering::SeqCst) == 0;
+        if !self.wake_until(RELEASE_TIMEOUT, is_released) {
+            self.detach();
+        }
+    }
+
+    /// Wakes the tracer thread until `is_done`, or until that thread has ended. One signal is not
+    /// enough, because it may arrive just before the thread blocks. Returns false after `timeout`.
+    fn wake_until(&self, timeout: Duration, is_done: impl Fn() -> bool) -> bool {
+        let start = Instant::now();
+        while !is_done() && sys::interrupt(self.id.as_raw()).is_ok() {
+            if start.elapsed() > timeout {
+                return false;
+            }
+            thread::park_timeout(DETACH_INTERVAL);
+        }
+        true
+    }
 }
 
 fn trace(shared: &Shared) {
     let mut restarter = Restarter::default();
     while !(shared.is_detached.load(Ordering::SeqCst) && restarter.is_idle()) {
+        if let id @ 1.. = shared.to_stop.load(Ordering::SeqCst) {
+            if ptrace::interrupt(Pid::from_raw(id as i32)).is_err() {
+                shared.to_release.store(0, Ordering::SeqCst);
+            }
+            shared.to_stop.store(0, Ordering::SeqCst);
+        }
         let (id, status) = match sys::wait_for_tracee() {
             Ok(event) => event,
             Err(Errno::EINTR) => continue,
@@ -127,8 +200,12 @@ fn trace(shared: &Shared) {
         };
         let (thread, signal, event) = (Thread(id), libc::WSTOPSIG(status), status >> 16);
         let is_own_stop = restarter.complete(thread, status);
+        let is_wanted = shared.to_release.load(Ordering::SeqCst) == id;
         if !libc::WIFSTOPPED(status) {
             shared.threads.lock().remove(&id);
+            if is_wanted {
+                shared.to_release.store(0, Ordering::SeqCst);
+            }
             continue;
         }
         let last_socket = *shared.threads.lock().entry(id).or_default();
@@ -141,7 +218,15 @@ fn trace(shared: &Shared) {
             libc::PTRACE_EVENT_STOP if signal != libc::SIGTRAP => Resume::Listen,
             _ => Resume::Continue(0),
         };
+        let how = match how {
+            Resume::Continue(signal) if is_wanted => Resume::Detach(signal),
+            Resume::Listen if is_wanted => Resume::Detach(0),
+            how => how,
+        };
         // This fails only if the thread was killed in the meantime.
         let _ = sys::resume(id, how);
+        if let Resume::Detach(_) = how {
+            shared.to_release.store(0, Ordering::SeqCst);
+        }
     }
 }

@@ -1,25 +1,25 @@
-//! Finds out which sockets listen in a job's network, and where an address leads from there.
+//! Lists the listening sockets in a job's network, and determines where an address is routed.
 //!
 //! All functions block briefly. Internet sockets are listed through `sock_diag`, because reading
 //! `/proc/net/tcp` walks the connection table of the whole machine. That file is only the fallback
 //! for kernels without the diagnostic modules.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use nix::libc;
 use parking_lot::Mutex;
-use steading_base::if_exists;
-use steading_base::off_thread;
+use socket2::Type;
+use steading_base::{if_exists, off_thread};
 
-use super::addresses::HOST_LOOPBACK;
-use super::netlink::{Messages, Netlink};
+use super::addresses::{HOST_LOOPBACK, METADATA_SERVERS};
+use super::name_files::DNS_PORT;
 use super::routing::{Destination, Routing};
 use super::{JobNetwork, Transport};
+use crate::util::netlink::{Messages, Netlink};
 
 // From the kernel's `sock_diag.h`, `inet_diag.h` and `tcp_states.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -38,7 +38,7 @@ pub(crate) struct Listener {
     pub(crate) inode: u64,
 }
 
-/// Where an address leads from a job's network.
+/// Where traffic from a job's network to an address is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     /// To the job's network itself, which may be the host's.
@@ -47,12 +47,14 @@ pub(crate) enum Location {
     Host,
     /// To a bridge of the job or the host, to which containers are attached.
     Bridge,
+    /// To a cloud metadata server, which hands out credentials.
+    MetadataServer,
     Outside,
 }
 
 /// Read-only access to the state of one job's network.
 #[derive(Debug)]
-pub(crate) struct Inspector {
+pub(crate) struct NetworkInspector {
     network: JobNetwork,
     /// The `sock_diag` socket, which is opened on first use. `None` if that failed.
     diagnostics: OnceLock<Option<Mutex<Netlink>>>,
@@ -66,7 +68,7 @@ impl JobNetwork {
             return self;
         }
         let list = || {
-            let inspector = Inspector::new(Self::default());
+            let inspector = NetworkInspector::new(Self::default());
             let tcp = inspector.listeners(Transport::Tcp, None)?;
             let udp = inspector.listeners(Transport::Udp, None)?;
             io::Result::Ok(BTreeSet::from_iter(tcp.iter().chain(&udp).map(|it| it.inode)))
@@ -76,7 +78,7 @@ impl JobNetwork {
     }
 }
 
-impl Inspector {
+impl NetworkInspector {
     pub(crate) fn new(network: JobNetwork) -> Self {
         Self { network, diagnostics: OnceLock::new() }
     }
@@ -85,7 +87,12 @@ impl Inspector {
         &self.network
     }
 
-    pub(crate) fn locate(&self, address: IpAddr) -> io::Result<Location> {
+    pub(crate) fn locate(&self, address: SocketAddr) -> io::Result<Location> {
+        // Some clouds serve DNS at the address of their metadata server.
+        if METADATA_SERVERS.contains(&address.ip()) && address.port() != DNS_PORT {
+            return Ok(Location::MetadataServer);
+        }
+        let address = address.ip();
         if address.is_loopback() || address.is_unspecified() {
             return Ok(Location::Job);
         }
@@ -170,8 +177,12 @@ impl Inspector {
 
     fn open(&self, protocol: i32) -> io::Result<Netlink> {
         match self.network.namespaces() {
-            Some(namespaces) => Netlink::of_job_blocking(namespaces, protocol),
-            None => Netlink::of_host(protocol),
+            Some(namespaces) => Netlink::new(namespaces.socket_blocking(
+                libc::AF_NETLINK.into(),
+                Type::RAW,
+                Some(protocol.into()),
+            )?),
+            None => Netlink::open(protocol),
         }
     }
 }
@@ -221,7 +232,7 @@ mod tests {
 
     #[test]
     fn both_sources_list_listeners_but_not_connections() {
-        let inspector = Inspector::new(JobNetwork::default());
+        let inspector = NetworkInspector::new(JobNetwork::default());
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let udp = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let _client = TcpStream::connect(tcp.local_addr().unwrap()).unwrap();

@@ -14,9 +14,10 @@ use super::context;
 use super::loopback_urls::{self, Route};
 use super::name_files::{DNS_PORT, NameFiles};
 use super::relay::{Forward, Transport};
-use super::routing::{LOOPBACK, Routing};
+use super::routing::Routing;
 use super::user_mode::RunningStack;
 use crate::exec::isolation::Namespaces;
+use crate::util::netlink::LOOPBACK;
 
 /// The network of one job. The default is the host's network, in which nothing needs forwarding.
 /// Dropping the last clone stops the forwarding and the user-mode stack.
@@ -52,8 +53,8 @@ impl JobNetwork {
         self.earlier_listeners.contains(&inode)
     }
 
-    /// Whether the agent relays `address` to a name server or to a server on the host. This
-    /// excludes the ports of containers, and is false while a port is being added.
+    /// Whether the agent relays `address` to a name server or to a server on the host. Returns
+    /// false for the ports of containers, and while a port is being added.
     pub(crate) fn forwards_to_host(&self, address: SocketAddr, transport: Transport) -> bool {
         let Some(own) = &self.own else { return false };
         NAME_SERVERS.iter().any(|server| address == SocketAddr::from((*server, DNS_PORT)))

@@ -9,15 +9,13 @@ use netlink_bindings::rt_link::{self, Ifinfomsg, OpGetlinkDo, PushLinkAttrs};
 use netlink_bindings::rt_route::{self, OpGetrouteDo, Rtmsg};
 use netlink_bindings::traits::NetlinkRequest as _;
 use nix::libc;
+use socket2::Type;
 
-use super::netlink::{Netlink, append, attribute};
 use crate::exec::isolation::Namespaces;
+use crate::util::netlink::{LOOPBACK, Netlink, append, attribute};
 
 /// The name of a job's interface in its own network.
 pub(super) const JOB_INTERFACE: &str = "eth0";
-
-/// The interface index of the loopback interface.
-pub(super) const LOOPBACK: u32 = 1;
 
 /// Documentation addresses, which only a default route covers. Nothing is sent to them.
 const ANY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -44,11 +42,11 @@ pub(super) struct Uplink {
 /// The kind of route that the kernel would use for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Destination {
-    /// To this network namespace itself.
+    /// The address belongs to this network namespace.
     Local,
-    /// Directly to a bridge that is not the way to the internet.
+    /// The address is directly reachable on a bridge that does not lead to the internet.
     Bridge,
-    /// Anywhere else, or nowhere.
+    /// The address has any other route, or is unreachable.
     Other,
 }
 
@@ -79,11 +77,13 @@ impl From<Netlink> for Routing {
 
 impl Routing {
     pub(super) fn of_host() -> io::Result<Self> {
-        Netlink::of_host(libc::NETLINK_ROUTE).map(Self)
+        Netlink::open(libc::NETLINK_ROUTE).map(Self)
     }
 
     pub(super) async fn of_job(namespaces: &Namespaces) -> io::Result<Self> {
-        Netlink::of_job(namespaces, libc::NETLINK_ROUTE).await.map(Self)
+        let socket =
+            namespaces.socket(libc::AF_NETLINK.into(), Type::RAW, Some(libc::NETLINK_ROUTE.into()));
+        Netlink::new(socket.await?).map(Self)
     }
 
     /// Returns `None` if there is no IPv4 default route.
@@ -179,13 +179,7 @@ impl Routing {
         request.encode().nested_af_spec().nested_inet6().push_addr_gen_mode(IN6_ADDR_GEN_MODE_NONE);
         // This fails if the kernel has no IPv6.
         let _ = self.0.request(&request);
-        self.enable(index)
-    }
-
-    fn enable(&self, index: u32) -> io::Result<()> {
-        let up = libc::IFF_UP as u32;
-        let link = Ifinfomsg { ifi_flags: up, ifi_change: up, ..header(index) };
-        self.0.request(&rt_link::Request::new().op_setlink_do(&link)).map(drop)
+        self.0.enable_interface(index)
     }
 
     pub(super) fn add_address(&self, index: u32, address: Ipv4Addr, prefix: u8) -> io::Result<()> {

@@ -18,6 +18,7 @@ use super::job_files::{Stat, changed_meanwhile};
 use super::manifest::{Change, Entry, Extent, Manifest, Owner, PACKED_BYTES_MAX, Time};
 use super::path_tree::Difference;
 use super::trace::{Observed, Usage, UsedPath};
+use super::write_order::WriteOrder;
 use super::{in_parallel, short};
 
 /// The average number of small files that are packed into one blob. Pack boundaries depend on the
@@ -45,6 +46,7 @@ pub(super) fn capture(
     store: &Store,
     comparison: &Comparison,
     inputs: (&[UsedPath], &[Observed]),
+    write_orders: Vec<WriteOrder>,
 ) -> io::Result<(Manifest, Vec<Digest>)> {
     let kept = Vec::from_iter(comparison.differences.iter().filter(|it| it.is_kept));
     let clock = Clock::new(inspector, &kept, inputs);
@@ -85,6 +87,7 @@ pub(super) fn capture(
             .map(|it| it.path.clone())
             .collect(),
         temporary: comparison.temporary.clone(),
+        write_orders,
     };
     Ok((manifest, blobs))
 }
@@ -249,7 +252,7 @@ impl<'a> Clock<'a> {
         new.is_file()
             && new.size == old.size
             && (old.modified + SECOND_NS..=self.now_ns).contains(&new.modified)
-            && writer.is_some_and(|(_, step)| step.runs_processes)
+            && writer.is_some_and(|(_, step)| step.runs_processes())
     }
 
     fn time(&self, difference: &Difference) -> Time {

@@ -1,5 +1,5 @@
-//! Compares the recorded paths with their state after the step. This yields the step's inputs and
-//! its real changes, and shows whether another process interfered.
+//! Compares each recorded path's state before and after the step. The comparison yields the step's
+//! inputs and actual changes, and detects changes made by processes outside the step.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,7 +10,7 @@ use steading_cas::HoleSkippingReader;
 use super::digest_memo::Contents;
 use super::in_parallel;
 use super::inspector::Inspector;
-use super::job_files::{Stat, State, changed_meanwhile, join};
+use super::job_files::{Stat, State, changed_meanwhile, join, printable};
 use super::path_tree::{Difference, Node, NodeId, PathTree, ROOT};
 use super::selection::Selection;
 use super::trace::{Observed, Usage, UsedPath};
@@ -19,22 +19,23 @@ use super::trace::{Observed, Usage, UsedPath};
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
     pub(super) differences: Vec<Difference>,
-    /// Paths that the step created and removed again. They often have random names, so they are
-    /// kept out of the path set. A hit checks them separately.
+    /// Paths that the step created and then removed. These paths often have random names, so they
+    /// are left out of the path set. A hit checks separately that they are absent.
     pub(super) temporary: Vec<String>,
-    /// The unchanged inputs that have several names, by device and inode.
+    /// The unchanged input files that have several hard links, by device and inode.
     pub(super) link_sources: HashMap<(u64, u64), String>,
     /// The first path that a process outside the step has changed.
     pub(super) interference: Option<String>,
     /// The first path whose extended attributes the step has changed.
     pub(super) new_attributes: Option<String>,
-    /// The files that the step wrote and then read, and that have not been scanned yet.
+    /// The files that the step wrote and then read, and that still have to be scanned for the names
+    /// of per-run variables.
     pub(super) unscanned: Vec<String>,
     /// The paths that the step depends on, with their nodes and their current state.
     inputs: Vec<(String, NodeId, State)>,
 }
 
-/// What happened at or below a path.
+/// Whether any changes at or below a path are kept, and whether any are undone.
 #[derive(Clone, Copy, Debug, Default)]
 struct Activity {
     has_kept: bool,
@@ -82,6 +83,7 @@ impl Comparison {
             let used = UsedPath {
                 path: path.clone(),
                 usage: node.usage,
+                is_examined: node.is_examined,
                 is_listed: listing.is_some(),
                 is_written: node.is_written && node.usage != Usage::LookUp,
                 uses_attributes: node.attributes.is_some(),
@@ -95,7 +97,8 @@ impl Comparison {
 }
 
 impl Walk<'_> {
-    /// `in_replaced` is true if the step may have renamed a directory to one of the ancestors.
+    /// Compares `path` and its descendants. `in_replaced` is true if the step may have replaced an
+    /// ancestor of `path`, for example by renaming another directory to it.
     fn visit(
         &mut self,
         id: NodeId,
@@ -147,7 +150,8 @@ impl Walk<'_> {
         let Some(index) = difference else { return Ok(below) };
         let is_dir = before.is_dir() || after.is_dir();
         let is_selected = self.selection.is_none_or(|it| !it.discards(path, is_dir));
-        // A directory must exist if anything in it does.
+        // Keep a new directory if any change inside it is kept. Undo the removal of a directory if
+        // any change inside it is undone.
         let is_kept = match after.is_dir() {
             true => is_selected || below.has_kept,
             false => is_selected && !below.has_undone,
@@ -181,13 +185,13 @@ impl Walk<'_> {
             (State::Denied, _) | (_, State::Denied) => false,
             _ if is_written => true,
             (State::Present(before), State::Present(after)) => {
-                // Adding or removing another name of a file changes its ctime.
+                // Creating or removing a hard link changes the file's ctime but not its contents.
                 let has_other_names = before.has_other_names || after.has_other_names;
                 let is_same = after.has_contents_of(before)
                     && (after.changed == before.changed || has_other_names);
-                let is_examined =
+                let is_input =
                     before.is_file() && node.usage >= Usage::Stat || node.target.is_some();
-                after.mode == before.mode && (is_same || !is_examined)
+                after.mode == before.mode && (is_same || !is_input)
             }
             (before, after) => before == after,
         })
@@ -209,7 +213,7 @@ impl Walk<'_> {
                 (is_used && old != new, true)
             }
             (State::Present(old), State::Present(new)) => {
-                // Writing to a terminal updates its time.
+                // Writing to a terminal updates the device's mtime, which is not an output.
                 let is_device = new.kind() == FileType::CharacterDevice && old.mode == new.mode;
                 let is_written = is_written && !is_device;
                 let modified = if node.has_new_times { old.modified } else { new.modified };
@@ -242,7 +246,7 @@ impl Walk<'_> {
 ///
 /// # Errors
 ///
-/// The file has lost its original contents, or contains one of the job's secrets.
+/// Fails if the file no longer has its original contents, or contains one of the job's secrets.
 pub(super) fn original_contents(
     inspector: &Inspector,
     node: &Node,
@@ -267,5 +271,6 @@ pub(super) fn original_contents(
 }
 
 pub(super) fn unreadable(path: &str) -> io::Error {
-    io::Error::other(format!("the step wrote `{path}`, but may not read it"))
+    let path = printable(path);
+    io::Error::other(format!("the job's user has no permission to read the output `{path}`"))
 }

@@ -1,5 +1,4 @@
-//! Determines who is at the other end when a step contacts an internet address or an abstract Unix
-//! address.
+//! Identifies the peer when a step contacts an IP address or an abstract Unix socket.
 //!
 //! The cache assumes that an outside host gives the same responses for a while, but a server that
 //! belongs to the job may respond differently in every run. A peer that cannot be identified
@@ -8,14 +7,16 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
 use steading_observe::Address;
 
+use super::job_files::printable;
 use crate::exec::process_tree::descendants;
 use crate::exec::workspace::Workspace;
-use crate::network::{Inspector, JobNetwork, Listener, Location, Transport};
+use crate::network::{JobNetwork, Listener, Location, NetworkInspector, Transport};
 
 /// Maximum number of addresses whose peers are remembered for one step.
 const KNOWN_MAX: usize = 1 << 16;
@@ -25,18 +26,28 @@ const KNOWN_MAX: usize = 1 << 16;
 pub(super) enum Peer {
     /// A socket of the step itself.
     Own,
-    /// Nothing listens at this local endpoint, such as "TCP port 6379".
-    Closed(String),
-    /// A server of the job, one of its containers, or a local daemon, described for messages.
+    /// Nothing listens at this local endpoint.
+    Closed(Endpoint),
+    /// A server of the job or of this machine. The text describes the peer in messages.
     Local(String),
-    /// An outside host, described for messages.
+    /// An outside host. The text is the address to show in messages.
     Remote(String),
 }
 
-/// Access to the sockets and processes of a running job. It keeps the job's network alive.
+/// A local address at which a server can listen.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Endpoint {
+    Tcp(u16),
+    Udp(u16),
+    /// The name of an abstract Unix socket, with `@` in place of each NUL byte.
+    Abstract(String),
+}
+
+/// Access to the sockets and processes of a running job. Holding this value keeps the job's network
+/// alive.
 #[derive(Clone, Debug)]
 pub(crate) struct JobSockets {
-    inspector: Arc<Inspector>,
+    inspector: Arc<NetworkInspector>,
     supervisor: Option<u32>,
     init: Option<u32>,
 }
@@ -45,37 +56,45 @@ pub(crate) struct JobSockets {
 #[derive(Debug)]
 pub(super) struct Contacts {
     job: JobSockets,
-    /// Whether earlier steps left no processes, so that all of the job's processes are the step's.
+    /// True if earlier steps left no processes running, so every process of the job belongs to this
+    /// step.
     is_alone: bool,
-    /// The inodes of sockets that are known to be the step's.
+    /// The inodes of sockets that are known to belong to the step.
     own: HashSet<u64>,
-    /// Earlier results by address and whether the protocol is TCP. Closed ports are left out,
-    /// because a step often polls a port until a server has started.
+    /// Cached classifications, keyed by address and by whether the protocol is TCP. Closed ports
+    /// are not cached, because a step often polls a port until a server has started.
     known: HashMap<(SocketAddr, bool), Peer>,
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(port) => write!(formatter, "TCP port {port}"),
+            Self::Udp(port) => write!(formatter, "UDP port {port}"),
+            Self::Abstract(name) => write!(formatter, "abstract socket `{}`", printable(name)),
+        }
+    }
 }
 
 impl JobSockets {
     pub(crate) fn new(network: JobNetwork, supervisor: Option<u32>, workspace: &Workspace) -> Self {
         Self {
-            inspector: Arc::new(Inspector::new(network)),
+            inspector: Arc::new(NetworkInspector::new(network)),
             supervisor,
             init: workspace.namespaces().map(|namespaces| namespaces.init()),
         }
     }
 
     /// Whether it is certain that nothing listens at an endpoint from [`Peer::Closed`].
-    pub(super) fn is_closed(&self, endpoint: &str) -> bool {
-        let name = endpoint.strip_prefix("abstract socket `").and_then(|it| it.strip_suffix('`'));
-        if let Some(name) = name {
-            return self.inspector.abstract_listeners(name).is_ok_and(|it| it.is_empty());
-        }
-        let (transport, port) = match endpoint.split_once(" port ") {
-            Some(("TCP", port)) => (Transport::Tcp, port),
-            Some(("UDP", port)) => (Transport::Udp, port),
-            _ => return false,
+    pub(super) fn is_closed(&self, endpoint: &Endpoint) -> bool {
+        let listeners =
+            |transport, port| Ok(self.inspector.listeners(transport, Some(port))?.len());
+        let count = match endpoint {
+            Endpoint::Tcp(port) => listeners(Transport::Tcp, *port),
+            Endpoint::Udp(port) => listeners(Transport::Udp, *port),
+            Endpoint::Abstract(name) => self.inspector.abstract_listeners(name).map(|it| it.len()),
         };
-        let Ok(port) = port.parse() else { return false };
-        self.inspector.listeners(transport, Some(port)).is_ok_and(|it| it.is_empty())
+        matches!(count, Ok(0))
     }
 
     /// Lists the processes that the job's steps have started.
@@ -86,14 +105,16 @@ impl JobSockets {
         processes
     }
 
-    /// Whether `listener` is a server that exists independently of the job, or leads to one.
+    /// Whether `listener` is a server that exists independently of the job, or forwards to such a
+    /// server.
     fn is_external(&self, listener: &Listener, transport: Transport) -> bool {
         let network = self.inspector.network();
         if network.is_own() {
             return network.forwards_to_host(listener.address, transport);
         }
         // A container engine opens ports on the job's behalf, in processes that the agent may not
-        // inspect. Any socket that is newer than the job may be such a port, except the agent's.
+        // inspect. Any socket created after the job started could be such a port, so only older
+        // sockets and the agent's own sockets count as external.
         network.predates_job(listener.inode)
             || sockets_of(Pid::this()).any(|it| it == listener.inode)
     }
@@ -127,7 +148,7 @@ impl Contacts {
             }
             Address::Abstract(name) => {
                 let name = String::from_utf8_lossy(name).replace('\0', "@");
-                let endpoint = format!("abstract socket `{name}`");
+                let endpoint = Endpoint::Abstract(name.clone());
                 match self.job.inspector.abstract_listeners(&name) {
                     Ok(inodes) if inodes.is_empty() => Peer::Closed(endpoint),
                     Ok(inodes) if inodes.iter().all(|inode| self.owns(*inode)) => Peer::Own,
@@ -140,18 +161,22 @@ impl Contacts {
     }
 
     fn internet_peer(&mut self, address: SocketAddr, is_tcp: bool) -> io::Result<Peer> {
-        let (transport, protocol) =
-            if is_tcp { (Transport::Tcp, "TCP") } else { (Transport::Udp, "UDP") };
-        let endpoint = format!("{protocol} port {}", address.port());
+        let (transport, endpoint) = match is_tcp {
+            true => (Transport::Tcp, Endpoint::Tcp(address.port())),
+            false => (Transport::Udp, Endpoint::Udp(address.port())),
+        };
         let container = || Peer::Local(format!("a container at {address}"));
         let remote = || Peer::Remote(address.to_string());
         let inspector = Arc::clone(&self.job.inspector);
         let listeners = || inspector.listeners(transport, Some(address.port()));
-        Ok(match inspector.locate(address.ip())? {
+        Ok(match inspector.locate(address)? {
             Location::Outside => remote(),
             Location::Bridge => container(),
-            // A port on the host may belong to one of the job's containers. The agent also listens
-            // on each such port inside the job's network, which is how to recognize it.
+            // The job cannot mask these credentials, so they could end up in a stored result.
+            Location::MetadataServer => Peer::Local(format!("the metadata server at {address}")),
+            // A port on the host may be published by one of the job's containers. The agent mirrors
+            // each published port with a wildcard listener in the job's network, so such a listener
+            // identifies a container.
             Location::Host => {
                 let is_mirror =
                     |it: &Listener| it.address.ip().is_unspecified() && !self.owns(it.inode);
@@ -174,8 +199,8 @@ impl Contacts {
         })
     }
 
-    /// Whether the socket is the step's. The kernel binds a datagram socket when it first sends, so
-    /// not every socket that receives was passed to [`Self::serve`].
+    /// Whether the socket belongs to the step. The kernel binds a datagram socket implicitly on its
+    /// first send, so [`Self::serve`] does not see every socket that can receive.
     fn owns(&mut self, inode: u64) -> bool {
         if self.is_alone && !self.own.contains(&inode) {
             let mut held = self.job.processes().into_iter().flat_map(sockets_of);
@@ -185,8 +210,9 @@ impl Contacts {
     }
 }
 
-/// Selects the listeners of one port that the kernel prefers for `address`. If none matches, all of
-/// them remain, because an IPv6 socket may accept IPv4 and a port is closed only without listeners.
+/// Selects, from the listeners on one port, those to which the kernel would deliver traffic for
+/// `address`. If no listener matches, all are returned: an IPv6 socket may accept IPv4 traffic, and
+/// a port counts as closed only if it has no listeners at all.
 fn receivers(mut listeners: Vec<Listener>, address: SocketAddr) -> Vec<Listener> {
     let rank = |it: &Listener| {
         let is_wildcard = it.address.ip().is_unspecified();
@@ -236,7 +262,7 @@ mod tests {
     }
 
     fn contacts(network: JobNetwork) -> Contacts {
-        let inspector = Arc::new(Inspector::new(network));
+        let inspector = Arc::new(NetworkInspector::new(network));
         Contacts::new(JobSockets { inspector, supervisor: None, init: None })
     }
 
@@ -255,14 +281,13 @@ mod tests {
         socket.bind(&SocketAddr::from(ANY_PORT).into()).unwrap();
         contacts.serve(inode(&socket));
         let address = socket.local_addr().unwrap().as_socket().unwrap();
-        let endpoint = format!("TCP port {}", address.port());
+        let endpoint = Endpoint::Tcp(address.port());
         assert_eq!(contacts.classify(&tcp(address)), Peer::Closed(endpoint.clone()));
         assert!(contacts.job.is_closed(&endpoint));
 
         socket.listen(1).unwrap();
         assert_eq!(contacts.classify(&tcp(address)), Peer::Own);
         assert!(!contacts.job.is_closed(&endpoint));
-        assert!(!contacts.job.is_closed("an unknown endpoint"));
     }
 
     #[tokio::test]
@@ -308,6 +333,18 @@ mod tests {
         assert!(matches!(contacts.classify(&address), Peer::Local(_)));
         contacts.serve(inode(&listener));
         assert_eq!(contacts.classify(&address), Peer::Own);
+    }
+
+    #[test]
+    fn metadata_server_is_no_outside_host_except_for_dns() {
+        // Classifying an address sends nothing to it.
+        let peer = |address: &str| {
+            contacts(JobNetwork::default()).classify(&tcp(address.parse().unwrap()))
+        };
+        for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
+            assert_eq!(peer(address), Peer::Local(format!("the metadata server at {address}")));
+        }
+        assert_eq!(peer("169.254.169.254:53"), Peer::Remote("169.254.169.254:53".to_owned()));
     }
 
     #[test]

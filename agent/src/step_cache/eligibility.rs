@@ -49,7 +49,7 @@ pub(super) fn check_execution(
         "the step only waits, and a hit would skip the wait".to_owned()
     } else if let Some(endpoint) = recorder.closed.iter().find(|it| !request.sockets.is_closed(it))
     {
-        format!("another process listens on {endpoint}")
+        format!("a server started to listen on {endpoint} after the step found it closed")
     } else if !scanner.shares_results_with(&request.secrets.search()) {
         "the step masked a value with `add-mask`".to_owned()
     } else if texts.any(|text| scanner.finds_in(text)) {

@@ -23,6 +23,9 @@ use super::weak_key::{Parts, WeakKey};
 use super::{OUTAGE_WAIT, cannot_store, digest, to_json};
 use crate::util::backoff::retry_transient;
 
+/// The name of the output file that holds a trace.
+pub(super) const TRACE_FILE: &str = "trace";
+
 /// Maximum number of traces in an index. A miss evaluates all of them.
 const TRACES_MAX: usize = 16;
 
@@ -103,9 +106,7 @@ impl Entries {
     }
 
     pub(super) async fn blob(&self, digest: &Digest) -> Option<Bytes> {
-        retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, || self.blobs.get(digest))
-            .await
-            .ok()?
+        with_retries(|| self.blobs.get(digest)).await.ok()?
     }
 
     pub(super) async fn upload(&self, result: &Saved, more: &[Digest]) -> io::Result<()> {
@@ -113,7 +114,7 @@ impl Entries {
         let upload = || async {
             tokio::try_join!(self.blobs.upload_tree(&result.tree), self.blobs.upload(&blobs))
         };
-        let uploaded = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, upload));
+        let uploaded = Box::pin(with_retries(upload));
         uploaded.await.map(drop).map_err(|error| cannot_store(&error))
     }
 
@@ -122,7 +123,7 @@ impl Entries {
         let Publication { result, snapshot, path_set, trace } = publication;
         let actions = [snapshot.as_bytes(), &[][..]].map(|detail| self.action(detail));
         let put = || self.blobs.put_many(actions.to_vec());
-        let put = retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, put);
+        let put = with_retries(put);
         let (put, uploaded) = tokio::join!(put, self.upload(&result, std::slice::from_ref(&trace)));
         put.map_err(|error| cannot_store(&error)).and(uploaded)?;
         Box::pin(self.write(scope, snapshot.as_bytes(), async { result.message })).await?;
@@ -148,7 +149,7 @@ impl Entries {
         let Some((scope, key)) = &self.last_execution else { return };
         let entry = reapi::ActionResult {
             stdout_raw: to_json(&self.key.parts),
-            output_files: trace.iter().map(|trace| output_file("trace", trace)).collect(),
+            output_files: trace.iter().map(|trace| output_file(TRACE_FILE, trace)).collect(),
             ..<_>::default()
         };
         let update = self.actions.update_action_result(scope, key, entry);
@@ -181,7 +182,9 @@ impl Entries {
             return update.await;
         };
         let Answer::Granted(claim) = claims.claim(scope, key).await else {
-            return Err(io::Error::other("the coordinators did not allow storing the result"));
+            return Err(io::Error::other(
+                "the coordinator did not grant permission to store the result",
+            ));
         };
         let updated = update.await;
         // The claim serves only as a write lock here. Abandoning it grants it to the next writer.
@@ -204,4 +207,11 @@ impl Entries {
         };
         action.encode_to_vec().into()
     }
+}
+
+/// Repeats a request for blobs while the coordinators are unreachable, for up to [`OUTAGE_WAIT`].
+pub(super) async fn with_retries<T, F: Future<Output = Result<T, BlobsError>>>(
+    request: impl FnMut() -> F,
+) -> Result<T, BlobsError> {
+    retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, request).await
 }

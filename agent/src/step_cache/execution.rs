@@ -26,20 +26,20 @@ use super::path_tree::Difference;
 use super::recorder::Recorder;
 use super::selection::Selection;
 use super::stored_result::StepResult;
-use super::trace::{PathSet, Trace};
+use super::trace::{Observed, PathSet, Trace};
 use super::{Ended, Uncacheable, cannot_store, in_parallel, to_json};
 use crate::exec::spawn::{THIS_PROGRAM, candidates};
 use crate::mask::SecretScanner;
 use crate::process::Command;
 
-/// The shared file on which the agent waits for the step's launcher.
+/// The file name of the Unix socket on which the agent accepts the launcher's connection.
 const SOCKET: &str = "observer.sock";
 
 /// Maximum length of a Unix socket's path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// A failed step's changes are shared with waiting jobs only up to this many bytes. Each changed
-/// path counts as [`ENTRY_BYTES`] more.
+/// A failed step's changes are shared with waiting jobs only if they total at most this many bytes.
+/// Each changed path adds [`ENTRY_BYTES`] to the total.
 const SHARED_FAILURE_BYTES_MAX: u64 = 16 << 20;
 const ENTRY_BYTES: u64 = 4 << 10;
 
@@ -61,17 +61,25 @@ pub(super) struct Record {
     comparison: Result<Comparison, Uncacheable>,
     scanner: SecretScanner,
     took: Duration,
-    /// The step's program could not be started, so nothing has run.
+    /// True if the step's program could not be started.
     pub(super) is_not_started: bool,
     /// The workspace changes that were undone because `outputs` does not select them.
     pub(super) discarded: io::Result<Vec<String>>,
-    /// The hidden paths that the step looked for.
+    /// The paths that `inputs` hid and that the step looked for.
     pub(super) sought: Vec<String>,
 }
 
+/// An execution whose result is in the local store.
+pub(super) struct Stored {
+    pub(super) result: StepResult,
+    pub(super) publication: Publication,
+    /// See [`Snapshot::existing`](super::trace::Snapshot::existing).
+    pub(super) existing_inputs: blake3::Hash,
+}
+
 impl Execution {
-    /// Starts to observe, and returns the command to run in place of the step's own.
-    /// `has_problem` is cancelled as soon as it is clear that the result will not be stored.
+    /// Starts an observation session, and returns the launcher command to run in place of the
+    /// step's command. `has_problem` is cancelled as soon as the step turns out to be uncacheable.
     pub(super) fn start(
         inspector: Arc<Inspector>,
         selection: Option<Arc<Selection>>,
@@ -111,7 +119,7 @@ impl Execution {
         }
         let (selection, tree) = (selection.as_deref(), &mut recorder.tree);
         let comparison = match &recorder.problem {
-            Some(problem) if selection.is_none() => Err(problem.clone()),
+            Some(problem) if selection.is_none() && !recorder.is_complete => Err(problem.clone()),
             _ => Comparison::of(&inspector, selection, tree).map_err(Uncacheable::from),
         };
         let discarded = match (selection, &comparison) {
@@ -139,33 +147,19 @@ impl Record {
         store: &Store,
         agent: &str,
         ended: Ended,
-    ) -> Result<(StepResult, Publication), Uncacheable> {
+    ) -> Result<Stored, Uncacheable> {
         let Self { inspector, recorder, comparison, scanner, took, .. } = self;
         let comparison = recorder.problem.clone().map_or(comparison, Err)?;
         check_execution(&inspector, &recorder, &comparison, &ended, &scanner)?;
-        let Recorder { tree, closed, sees_processes, has_slept, is_online, mentions, .. } =
-            recorder;
-
-        let (paths, observed) = comparison.inputs(&inspector, &tree)?;
-        drop(tree);
-        inspector.memo.save();
-        let read = observed.iter().filter_map(|it| Some(it.contents?.mentions));
-        let produced = in_parallel(&comparison.unscanned, |path| Ok(inspector.mentions(path)))?;
-        let mentions = read.chain(produced).fold(mentions, |all, bits| all | bits);
-        let variables = inspector.variables.mentioned(mentions).map(|(name, _)| name.clone());
-        let set = PathSet {
-            paths,
-            variables: variables.collect(),
-            closed: closed.into_iter().collect(),
-            sees_processes: sees_processes || has_slept,
-        };
+        let is_online = recorder.is_online;
+        let (set, observed) = dependencies(&inspector, recorder, &comparison)?;
         check_inputs(&inspector, &set, &observed, &comparison.temporary, is_online)?;
-        let (manifest, contents) =
-            capture(&inspector, store, &comparison, (&set.paths, &observed))?;
-        drop(comparison);
-
         let (snapshot, path_set) = (set.snapshot(&inspector, &observed)?, set.id());
-        drop(observed);
+        let inputs = (&set.paths[..], &observed[..]);
+        let (manifest, contents) =
+            capture(&inspector, store, &comparison, inputs, snapshot.write_orders)?;
+        drop((comparison, observed));
+
         let trace = to_json(&Trace { set, summaries: snapshot.summaries });
         let trace = store.put(DigestFunction::Blake3, &trace).map_err(|it| cannot_store(&it))?;
         let Ended { exit, log, effects, .. } = ended;
@@ -174,11 +168,50 @@ impl Record {
         let saved = result.save(store, &contents, (agent, took))?;
         let blobs = [&contents[..], &saved.blobs, &[trace]].concat();
         inspector.request.history.stored.add(scanner, blobs);
-        Ok((result, Publication { result: saved, snapshot: snapshot.hash, path_set, trace }))
+        let publication = Publication { result: saved, snapshot: snapshot.hash, path_set, trace };
+        Ok(Stored { result, publication, existing_inputs: snapshot.existing })
+    }
+
+    /// The reason not to store the result that became known while the step ran.
+    pub(super) fn problem(&self) -> Option<Uncacheable> {
+        self.recorder.problem.clone()
+    }
+
+    /// Computes [`Stored::existing_inputs`] for a result that is not stored. This blocks.
+    pub(super) fn existing_inputs(self) -> Option<blake3::Hash> {
+        let Self { inspector, recorder, comparison, .. } = self;
+        let comparison =
+            comparison.ok().filter(|it| recorder.is_complete && it.interference.is_none())?;
+        let (set, observed) = dependencies(&inspector, recorder, &comparison).ok()?;
+        Some(set.snapshot(&inspector, &observed).ok()?.existing)
     }
 }
 
-/// Binds a socket that only its owner can use, at a path of any length.
+/// Returns what the step depended on, and the state of each path from before the step.
+fn dependencies(
+    inspector: &Inspector,
+    recorder: Recorder,
+    comparison: &Comparison,
+) -> io::Result<(PathSet, Vec<Observed>)> {
+    let Recorder { tree, closed, sees_processes, has_slept, mentions, .. } = recorder;
+    let (paths, observed) = comparison.inputs(inspector, &tree)?;
+    drop(tree);
+    inspector.memo.save();
+    let read = observed.iter().filter_map(|it| Some(it.contents?.mentions));
+    let produced = in_parallel(&comparison.unscanned, |path| Ok(inspector.mentions(path)))?;
+    let mentions = read.chain(produced).fold(mentions, |all, bits| all | bits);
+    let variables = inspector.variables.mentioned(mentions).map(|(name, _)| name.clone());
+    let set = PathSet {
+        paths,
+        variables: variables.collect(),
+        closed: closed.into_iter().collect(),
+        sees_processes: sees_processes || has_slept,
+    };
+    Ok((set, observed))
+}
+
+/// Binds a Unix socket that only its owner can use. Binding through `/proc/self/fd` avoids the
+/// limit on the length of socket paths.
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     if_exists(fs::remove_file(socket))?;
     let dir = File::open(socket.parent().unwrap_or(socket))?;

@@ -1,9 +1,11 @@
-//! Tells from a file's times which of the job's steps wrote it.
+//! Uses a file's timestamps to determine which of the job's steps wrote the file.
 //!
-//! Build tools compare modification times, so a key has to cover their order. It cannot contain the
-//! times themselves, which differ in every run. It cannot contain the exact order either, because a
-//! parallel step writes its files in another order each time. A key therefore contains the order of
-//! the *steps* that wrote the files, and a fingerprint of each step that wrote several of them.
+//! Build tools compare modification times, so a cache key has to cover the order of those times.
+//! The key cannot contain the times themselves, which differ in every run. Nor can the key contain
+//! the exact order, because a parallel build writes its files in a different order each time. The
+//! key therefore contains the order of the *steps* that wrote the files, and a fingerprint of each
+//! step that wrote more than one of the files.
+//! [`super::write_order`] checks the order within a step.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -29,7 +31,7 @@ const TICK_POLLS_MAX: u32 = 50;
 #[derive(Clone, Debug, Default)]
 pub struct History {
     steps: Vec<Step>,
-    /// The clock was set back, so times no longer identify steps.
+    /// True if the clock was set back or did not advance, so timestamps no longer identify steps.
     pub(super) is_unreliable: bool,
     pub(super) stored: StoredBlobs,
     /// The number of steps when this history was forked.
@@ -38,25 +40,57 @@ pub struct History {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
-    /// The step's files are at least this new, and all earlier files are older.
+    /// The step's start time. Files written by this step have this timestamp or a later one, and
+    /// files written by earlier steps have older timestamps.
     since_ns: i64,
     /// Identifies what the step runs.
     pub(super) fingerprint: [u8; 32],
-    /// False for a built-in action, whose files get their times from the agent.
-    pub(super) runs_processes: bool,
+    pub(super) kind: Writer,
+    /// `None` if the step's inputs are unknown.
+    pub(super) observation: Option<Observation>,
+}
+
+/// The kind of program that writes a step's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writer {
+    /// An action that the agent implements. Its files get their times from the agent.
+    BuiltinAction,
+    Action,
+    Script,
+}
+
+/// What the step cache has learned about a finished step.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Observation {
+    /// A hash of the step's definition and of the existing files that it used.
+    pub(super) inputs: blake3::Hash,
+    pub(super) is_hit: bool,
+}
+
+impl Step {
+    pub(super) fn runs_processes(&self) -> bool {
+        self.kind != Writer::BuiltinAction
+    }
 }
 
 impl History {
     /// Records the start of a step. Waits for the next tick of the file system's clock, so that the
     /// step's files are newer than all existing files.
-    pub async fn begin(&mut self, fingerprint: [u8; 32], runs_processes: bool) {
+    pub async fn begin(&mut self, fingerprint: [u8; 32], kind: Writer) {
         let last_ns = self.steps.last().map(|step| step.since_ns);
         let now_ns = now_ns();
         self.is_unreliable |= last_ns.is_some_and(|last_ns| now_ns < last_ns);
         let tick_ns = tick_after(now_ns).await;
         self.is_unreliable |= tick_ns.is_none();
         let since_ns = tick_ns.unwrap_or(now_ns);
-        self.steps.push(Step { since_ns, fingerprint, runs_processes });
+        self.steps.push(Step { since_ns, fingerprint, kind, observation: None });
+    }
+
+    /// Records the end of a step that went through the step cache.
+    pub(crate) fn end(&mut self, observation: Option<Observation>) {
+        if let Some(step) = self.steps.last_mut() {
+            step.observation = observation;
+        }
     }
 
     /// Returns a copy for a step that runs concurrently with others.
@@ -64,8 +98,9 @@ impl History {
         Self { forked_at: self.steps.len(), ..self.clone() }
     }
 
-    /// Merges a fork whose step has ended. That step may have written any file of the steps that ran
-    /// meanwhile, so it becomes part of their fingerprints.
+    /// Merges the history of a concurrent step that has ended. Timestamps cannot distinguish that
+    /// step's files from the files of the steps that overlapped with it, so its fingerprint is
+    /// mixed into the fingerprint of each overlapping step.
     pub(crate) fn join(&mut self, fork: Self) {
         let new = &fork.steps[fork.forked_at..];
         self.is_unreliable |= fork.is_unreliable;
@@ -76,7 +111,7 @@ impl History {
         for step in self.steps.iter_mut().skip(fork.forked_at.saturating_sub(1)) {
             let all = [&*step].into_iter().chain(new).flat_map(|it| it.fingerprint);
             step.fingerprint = blake3::hash(&Vec::from_iter(all)).into();
-            step.runs_processes = true;
+            (step.kind, step.observation) = (Writer::Script, None);
         }
     }
 
@@ -84,6 +119,10 @@ impl History {
     /// `is_urgent`, results that cannot be checked quickly are removed too.
     pub async fn forget_secrets(&self, blobs: &Blobs, secrets: &Secrets, is_urgent: bool) {
         self.stored.remove_secrets(blobs, secrets, is_urgent).await;
+    }
+
+    pub(super) fn steps(&self) -> &[Step] {
+        &self.steps
     }
 
     pub(super) fn job_start_ns(&self) -> i64 {
@@ -125,7 +164,8 @@ pub(super) fn now_ns() -> i64 {
 /// Waits until new files get a time after `time_ns`, and returns that time.
 async fn tick_after(time_ns: i64) -> Option<i64> {
     for _ in 0..TICK_POLLS_MAX {
-        // Since Linux 6.13, a file whose time was just read gets a fine-grained time next.
+        // Try twice. Since Linux 6.13, reading a file's timestamp makes the kernel use a
+        // fine-grained timestamp for the next update, which avoids waiting for a tick.
         if let Some(tick_ns) = (0..2).map(|_| file_clock_ns()).find(|it| *it > time_ns) {
             return Some(tick_ns);
         }
@@ -134,7 +174,8 @@ async fn tick_after(time_ns: i64) -> Option<i64> {
     None
 }
 
-/// Returns the time that a file gets if it is written now. It can lag behind the coarse clock.
+/// Returns the timestamp that a file would get if it were written now. This timestamp can lag
+/// behind `CLOCK_REALTIME_COARSE`.
 fn file_clock_ns() -> i64 {
     static FILE: OnceLock<Option<File>> = OnceLock::new();
     let time = FILE.get_or_init(|| tempfile::tempfile().ok()).as_ref().and_then(|file| {
@@ -159,7 +200,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut history, mut times) = (History::default(), Vec::new());
         for number in 0..20 {
-            history.begin([0; 32], number % 2 == 1).await;
+            history.begin([0; 32], Writer::Script).await;
             let file = File::create(dir.path().join(number.to_string())).unwrap();
             let metadata = file.metadata().unwrap();
             times.push(nanoseconds(metadata.mtime(), metadata.mtime_nsec()));

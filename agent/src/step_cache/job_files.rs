@@ -27,6 +27,9 @@ use super::history::SECOND_NS;
 use crate::exec::workspace::Workspace;
 use crate::util::clock::nanoseconds;
 
+/// The permission bits of a mode.
+pub(super) const PERMISSIONS: u32 = 0o7777;
+
 /// Linux's limit on the value of an extended attribute, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
@@ -380,7 +383,12 @@ pub(super) fn below<'a>(dir: &str, path: &'a str) -> Option<&'a str> {
 
 /// The error for a file that a process outside the step has changed.
 pub(super) fn changed_meanwhile(path: &str) -> io::Error {
-    io::Error::other(format!("another process changed `{path}` while the step ran"))
+    io::Error::other(format!("another process changed `{}` while the step ran", printable(path)))
+}
+
+/// Replaces control characters, so that a file name cannot inject lines into the log.
+pub(super) fn printable(path: &str) -> String {
+    path.replace(char::is_control, "\u{fffd}")
 }
 
 pub(super) fn timestamps(time_ns: i64) -> Timestamps {
@@ -399,5 +407,5 @@ fn descriptor_path(file: &OwnedFd) -> String {
 
 fn failed(path: &str, error: impl Into<io::Error>) -> io::Error {
     let error = error.into();
-    io::Error::new(error.kind(), format!("cannot access `{path}`: {error}"))
+    io::Error::new(error.kind(), format!("cannot access `{}`: {error}", printable(path)))
 }

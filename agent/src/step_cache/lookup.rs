@@ -7,26 +7,23 @@ use std::time::Duration;
 
 use prost::Message as _;
 use steading_base::{format_error_chain, off_thread};
-use steading_cas::{BlobsError, Store};
+use steading_cas::Store;
 use steading_model::{Digest, DigestFunction, RunId};
 use steading_proto::reapi;
 use steading_workflow::job::CacheHitInfo;
 use tokio_util::sync::CancellationToken;
 
-use super::OUTAGE_WAIT;
-use super::entries::{Entries, Freshness};
+use super::entries::{Entries, Freshness, TRACE_FILE, with_retries};
 use super::history::{SECOND_NS, now_ns};
 use super::inspector::Inspector;
 use super::job_files::State;
 use super::restore::restore;
 use super::stored_result::{self, StepResult};
 use super::trace::Trace;
-use crate::util::backoff::retry_transient;
+use super::write_order::WriteOrder;
 
-/// The name of the output file that holds the trace of a failed execution.
-pub(super) const FAILURE_TRACE: &str = "trace";
-
-/// The search for one step's result. It can be repeated after another job has executed the step.
+/// The search for one step's result. The search can be repeated after another job has executed the
+/// step.
 #[derive(Debug)]
 pub(super) struct Lookup {
     inspector: Arc<Inspector>,
@@ -43,6 +40,8 @@ pub(super) struct Lookup {
 #[derive(Clone, Debug)]
 pub(super) struct Evaluation {
     pub(super) snapshot: blake3::Hash,
+    existing_inputs: blake3::Hash,
+    write_orders: Arc<[WriteOrder]>,
     /// The first difference from the traced execution.
     pub(super) difference: Option<String>,
 }
@@ -53,6 +52,8 @@ pub(super) struct Found {
     pub(super) key: Digest,
     pub(super) info: Option<CacheHitInfo>,
     pub(super) result: StepResult,
+    /// See [`Snapshot::existing`](super::trace::Snapshot::existing).
+    pub(super) existing_inputs: blake3::Hash,
     tree: Digest,
 }
 
@@ -70,7 +71,7 @@ impl Lookup {
             for trace in self.entries.traces(scope, freshness).await {
                 let Some(evaluation) = self.evaluate(trace).await else { continue };
                 let snapshot = evaluation.snapshot;
-                self.latest.get_or_insert(evaluation);
+                self.latest.get_or_insert_with(|| evaluation.clone());
                 let Some(entry) = self.entries.get(scope, snapshot.as_bytes(), freshness).await
                 else {
                     continue;
@@ -87,7 +88,7 @@ impl Lookup {
                     took_ms: stored_result::took_ms(&entry.result),
                     shared: false,
                 });
-                if let Some(found) = self.load(&entry.result, snapshot).await {
+                if let Some(found) = self.load(&entry.result, &evaluation).await {
                     return Some(Found { info, ..found });
                 }
             }
@@ -100,15 +101,16 @@ impl Lookup {
         let is_wanted = detail.size > 0 && self.inspector.request.scopes.reads();
         let bytes = self.entries.blob(is_wanted.then_some(detail)?).await?;
         let message = reapi::ActionResult::decode(bytes).ok()?;
-        let trace = message.output_files.iter().find(|file| file.path == FAILURE_TRACE)?;
-        let snapshot = self.evaluate(stored_result::digest(&trace.digest)?).await?.snapshot;
-        if message.stderr_raw != snapshot.as_bytes() {
+        let trace = message.output_files.iter().find(|file| file.path == TRACE_FILE)?;
+        let evaluation = self.evaluate(stored_result::digest(&trace.digest)?).await?;
+        if message.stderr_raw != evaluation.snapshot.as_bytes() {
             return None;
         }
-        self.load(&message, snapshot).await
+        self.load(&message, &evaluation).await
     }
 
-    /// Applies the result's changes to the job's files. If that fails, nothing has changed.
+    /// Applies the result's changes to the job's files. On failure, returns `None` and leaves the
+    /// files unchanged.
     pub(super) async fn apply(
         &mut self,
         found: Found,
@@ -116,7 +118,7 @@ impl Lookup {
     ) -> Option<Found> {
         let blobs = &self.entries.blobs;
         let fetch = || blobs.fetch_tree(&found.tree);
-        let fetched = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, fetch));
+        let fetched = Box::pin(with_retries(fetch));
         let fetched = cancel.run_until_cancelled(fetched).await?;
         let (inspector, store) = (Arc::clone(&self.inspector), blobs.local()?.clone());
         let applied = match &fetched {
@@ -149,17 +151,26 @@ impl Lookup {
             Some(Evaluation {
                 difference: trace.difference(&inspector, &snapshot),
                 snapshot: snapshot.hash,
+                existing_inputs: snapshot.existing,
+                write_orders: snapshot.write_orders.into(),
             })
         });
         self.evaluated.entry(trace).or_insert(evaluation.await).clone()
     }
 
-    async fn load(&self, message: &reapi::ActionResult, snapshot: blake3::Hash) -> Option<Found> {
+    /// Reads a result, and checks the order of writes, which its key does not cover.
+    async fn load(&mut self, message: &reapi::ActionResult, now: &Evaluation) -> Option<Found> {
         let load = || StepResult::load(&self.entries.blobs, message);
-        let result = Box::pin(retry_transient(OUTAGE_WAIT, BlobsError::is_short_lived, load));
-        let (key, tree) =
-            (self.entries.key(snapshot.as_bytes()), stored_result::tree_root(message)?);
-        Some(Found { key, info: None, result: result.await.ok()??, tree })
+        let result = Box::pin(with_retries(load));
+        let (tree, result) = (stored_result::tree_root(message)?, result.await.ok()??);
+        if let Some(conflict) =
+            WriteOrder::conflict(&result.manifest.write_orders, &now.write_orders)
+        {
+            self.obstacle = Some(conflict);
+            return None;
+        }
+        let key = self.entries.key(now.snapshot.as_bytes());
+        Some(Found { key, info: None, result, existing_inputs: now.existing_inputs, tree })
     }
 }
 

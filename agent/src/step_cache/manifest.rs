@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::write_order::WriteOrder;
+
 /// Files of up to this many bytes are packed into shared blobs. Storing a separate blob for each
 /// small file would take about as long as the package installation that wrote the files.
 pub(super) const PACKED_BYTES_MAX: u64 = 256 << 10;
@@ -20,6 +22,8 @@ pub(super) struct Manifest {
     pub(super) rewritten: Vec<String>,
     /// Paths that the step created and removed again. A hit requires them to be absent.
     pub(super) temporary: Vec<String>,
+    /// The order in which earlier steps had written the step's inputs. A hit must be compatible.
+    pub(super) write_orders: Vec<WriteOrder>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

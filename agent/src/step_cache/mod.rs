@@ -1,16 +1,17 @@
 //! The step cache, which skips a `run` step if everything that the step depends on is unchanged.
 //!
 //! A cached step runs like any other step, while `steading_observe` reports the paths and addresses
-//! that it uses. Lookup has two phases, as in BuildXL. The *weak key* covers what is known in
-//! advance, and leads to the *traces* of earlier executions. The current state of a trace's paths
-//! gives the *strong key*, which leads to a result. `ops/docs/caching.md` is the user's manual.
+//! that the step uses. Lookup has two phases, as in BuildXL. The *weak key* hashes everything that
+//! is known before the step runs, and selects the *traces* of earlier executions. A trace lists the
+//! paths that an execution used, its *path set*. Hashing the current state of those paths gives the
+//! *strong key*, which selects a result. `ops/docs/caching.md` is the user's manual.
 //!
 //! | Modules | Job |
 //! | --- | --- |
 //! | `step` | The sequence of lookup, claim, execution and publication |
-//! | `weak_key`, `variables`, `trace`, `history`, `system_tables` | What is in the keys |
+//! | `weak_key`, `variables`, `trace`, `history`, `write_order`, `system_tables` | What is in the keys |
 //! | `execution`, `recorder`, `path_tree`, `contacts`, `interpreter`, `tee` | Recording |
-//! | `comparison`, `eligibility`, `capture`, `manifest`, `stored_result` | From a record to a result |
+//! | `comparison`, `eligibility`, `capture`, `manifest`, `stored_result` | Building a result |
 //! | `lookup`, `restore` | Hits |
 //! | `entries`, `scopes`, `claims`, `uploads`, `stored_blobs` | Storage |
 //! | `inspector`, `job_files`, `places`, `digest_memo` | Access to the job's files |
@@ -56,6 +57,7 @@ mod trace;
 mod uploads;
 mod variables;
 mod weak_key;
+mod write_order;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -74,7 +76,8 @@ use steading_workflow::job::{CacheHitInfo, CacheSpec};
 pub use claims::Claims;
 pub(crate) use contacts::JobSockets;
 pub use digest_memo::DigestMemo;
-pub use history::History;
+use history::Observation;
+pub use history::{History, Writer};
 pub(crate) use names::step_name;
 pub use scopes::Scopes;
 pub(crate) use step::CachedStep;
@@ -85,8 +88,8 @@ use crate::exec::workspace::Workspace;
 use crate::mask::Secrets;
 use crate::process::{Command, Exit, SideEffects};
 
-/// How long a request is retried while the coordinators are unreachable. The job cannot finish
-/// without them anyway.
+/// How long a request is retried while the coordinators are unreachable. A long wait costs little,
+/// because the job cannot finish without the coordinators anyway.
 const OUTAGE_WAIT: Duration = Duration::from_secs(120);
 
 /// The agent's services and settings for cached steps. See [`crate::runner::CacheHost`].
@@ -100,7 +103,6 @@ pub(crate) struct Context<'a> {
     pub(crate) scratch: &'a Path,
     pub(crate) agent: &'a str,
     pub(crate) tool_scope: Option<&'a str>,
-    pub(crate) source: &'a str,
     pub(crate) verify_rate: f64,
 }
 
@@ -112,6 +114,8 @@ pub(crate) struct Request {
     /// Identifies the step in the job's log.
     pub(crate) title: String,
     pub(crate) spec: CacheSpec,
+    /// Identifies the job's source tree.
+    pub(crate) source: String,
     pub(crate) script: String,
     /// The command that runs the step without a cache.
     pub(crate) command: Command,
@@ -144,7 +148,8 @@ pub(crate) struct Ended {
     pub(crate) exit: Exit,
     /// `None` if the log is too large to store.
     pub(crate) log: Option<Vec<u8>>,
-    /// The files that workflow commands in the log refer to. A hit reads them again.
+    /// The problem matcher files that workflow commands in the log refer to. A hit reads these
+    /// files again when it replays the log.
     pub(crate) log_files: BTreeSet<String>,
     pub(crate) effects: SideEffects,
 }
@@ -152,7 +157,8 @@ pub(crate) struct Ended {
 /// What the cache has to report about a step.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    /// The strong key, or empty if there is no result. Deleting the run deletes this entry.
+    /// The strong key, or empty if there is no result. Deleting the run also deletes the cache
+    /// entry with this key.
     pub(crate) key: String,
     /// Why the step fails although its command succeeded. Only `inputs` and `outputs` cause this.
     pub(crate) failure: Option<String>,
@@ -162,6 +168,8 @@ pub(crate) struct Report {
     pub(crate) notes: Vec<String>,
     /// The workspace files outside `inputs` that a failed step looked for.
     pub(crate) undeclared: Vec<String>,
+    /// The step's inputs for [`History::end`], if they are known.
+    pub(crate) observation: Option<Observation>,
 }
 
 /// Why a step's result cannot be stored. The step itself is not affected.

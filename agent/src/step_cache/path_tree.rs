@@ -37,14 +37,18 @@ pub(super) struct Node {
     pub(super) before: State,
     /// The original target of a symlink.
     pub(super) target: Option<Box<str>>,
-    /// The original contents, if they had to be read before the step could destroy them.
+    /// The hash of the original contents, if the file had to be hashed before the step could
+    /// overwrite or remove it.
     pub(super) contents: Option<Box<Option<Contents>>>,
     /// The hash of the original entries of a listed directory.
     pub(super) listing: Option<Box<[u8; 32]>>,
     /// The original extended attributes, if the step has used them.
     pub(super) attributes: Option<Box<Option<blake3::Hash>>>,
     pub(super) usage: Usage,
-    /// The path's original absence follows from what is recorded about its parent.
+    /// The step has requested the original entry's times by its path.
+    pub(super) is_examined: bool,
+    /// The path's absence before the step follows from the parent's record, so the path is not a
+    /// separate input.
     pub(super) is_implied: bool,
     pub(super) is_ignored: bool,
     /// The step may have changed the entry in some way.
@@ -53,9 +57,10 @@ pub(super) struct Node {
     pub(super) is_overwritten: bool,
     pub(super) has_new_times: bool,
     pub(super) has_new_attributes: bool,
-    /// The step has read contents that it wrote itself, and they have not been scanned yet.
+    /// The step has read contents that it wrote itself, and those contents still have to be scanned
+    /// for the names of per-run variables.
     pub(super) is_unscanned: bool,
-    /// The step may have put another entry here, with anything below it.
+    /// The step may have replaced this entry, and therefore everything below it.
     pub(super) is_replaced: bool,
     /// Every original entry of this directory has a node.
     pub(super) is_complete: bool,
@@ -74,13 +79,13 @@ pub(super) struct Difference {
     pub(super) is_kept: bool,
 }
 
-/// Where a path leads.
+/// The result of resolving a path.
 #[derive(Debug)]
 pub(super) enum Resolved {
     Node(NodeId, String),
     /// A path in one of [`KERNEL_DIRS`], whose remaining components are not resolved.
     Kernel(String),
-    /// The kernel will fail the call.
+    /// The path has too many symlinks, so the kernel will fail the call with `ELOOP`.
     Loop,
 }
 
@@ -89,7 +94,7 @@ impl PathTree {
         Ok(Self { nodes: vec![Node::new(inspector.files.state("/")?)] })
     }
 
-    /// Resolves an absolute path as the kernel is about to, and adds what it passes to the tree.
+    /// Resolves an absolute path as the kernel will, and adds each traversed component to the tree.
     pub(super) fn resolve(
         &mut self,
         inspector: &Inspector,
@@ -198,7 +203,8 @@ impl PathTree {
         Ok(entries)
     }
 
-    /// Returns the names and nodes of a node's children, detached from the tree.
+    /// Returns a copy of the names and IDs of a node's children, so that the caller can modify the
+    /// tree while iterating.
     pub(super) fn children(&self, id: NodeId) -> Vec<(Box<str>, NodeId)> {
         self.nodes[id].children.iter().map(|(name, id)| (name.clone(), *id)).collect()
     }
@@ -228,6 +234,7 @@ impl Node {
             listing: None,
             attributes: None,
             usage: Usage::LookUp,
+            is_examined: false,
             has_new_times: false,
             has_new_attributes: false,
             is_unscanned: false,
@@ -243,6 +250,6 @@ impl Node {
 
 fn current_target(inspector: &Inspector, path: &str) -> io::Result<Option<String>> {
     let is_link = inspector.files.state(path)?.kind() == Some(FileType::Symlink);
-    // Another process of the step may remove the link in between.
+    // Another process of the step may remove the symlink between these two calls.
     Ok(is_link.then(|| inspector.files.read_link(path).ok()).flatten())
 }

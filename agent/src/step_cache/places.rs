@@ -5,7 +5,7 @@ use std::path::Path;
 use steading_cas::tree::{PatternError, Patterns};
 
 use super::Request;
-use super::job_files::{JobFiles, below, join, split};
+use super::job_files::{JobFiles, below, join, printable, split};
 
 /// Listing this variable in `cache.ignore` also ignores the event payload file. Users cannot list
 /// the file itself, because its path depends on the agent.
@@ -125,9 +125,4 @@ impl Places {
             more => format!("{} and {more} more", shown.join(", ")),
         }
     }
-}
-
-/// Replaces control characters, so that a file name cannot inject lines into the log.
-fn printable(path: &str) -> String {
-    path.replace(char::is_control, "\u{fffd}")
 }

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Uncacheable;
 use super::comparison::original_contents;
-use super::contacts::{Contacts, Peer};
+use super::contacts::{Contacts, Endpoint, Peer};
 use super::inspector::Inspector;
 use super::interpreter::interpreter;
 use super::job_files::{Stat, State, join};
@@ -37,22 +37,25 @@ pub(super) struct Recorder {
     inspector: Arc<Inspector>,
     selection: Option<Arc<Selection>>,
     contacts: Contacts,
-    /// The original programs whose interpreters are already recorded.
+    /// The programs that existed before the step and whose interpreters are already recorded.
     executed: BTreeSet<NodeId>,
     pub(super) tree: PathTree,
     /// The local endpoints at which the step found no server.
-    pub(super) closed: BTreeSet<String>,
+    pub(super) closed: BTreeSet<Endpoint>,
     /// Whether the step would have noticed or affected the job's other processes.
     pub(super) sees_processes: bool,
     /// Whether the step has slept, presumably to wait for something.
     pub(super) has_slept: bool,
     /// Whether the step has contacted an outside host.
     pub(super) is_online: bool,
-    /// The per-run variables that were named in files which the step wrote and then read.
+    /// A bit mask of the per-run variables named in files that the step wrote and then read.
     pub(super) mentions: u64,
-    /// The step has done something that may make its paths mean other files. Looking them up could
-    /// even deadlock, if the step serves a file system.
+    /// True if the record is incomplete, for example after a mount, so the step's paths may refer
+    /// to other files than the agent sees. Resolving them could even deadlock, if the step itself
+    /// serves the file system.
     is_lost: bool,
+    /// Whether the record contains all of the step's inputs, apart from the responses of outside hosts.
+    pub(super) is_complete: bool,
     /// The first reason not to store the result.
     pub(super) problem: Option<Uncacheable>,
     /// Cancelled as soon as there is a problem.
@@ -61,9 +64,10 @@ pub(super) struct Recorder {
 
 impl Observer for Recorder {
     fn observe(&mut self, thread: u32, access: Access<'_>) -> Verdict {
-        // After a problem, the record is needed only to undo writes and to block the network.
+        // Once the record is incomplete, accesses matter only for undoing writes outside `outputs`
+        // and for enforcing `network: false`.
         let is_contact = matches!(access, Access::Contact(_));
-        let is_needed = self.problem.is_none()
+        let is_needed = self.is_complete
             || self.selection.is_some() && !self.is_lost
             || self.inspector.request.spec.blocks_network && is_contact;
         match is_needed.then(|| self.record(thread, access)) {
@@ -91,6 +95,7 @@ impl Recorder {
         tree.resolve(&inspector, &working_dir, true)?;
         Ok(Self {
             contacts: Contacts::new(inspector.request.sockets.clone()),
+            is_complete: inspector.variables.secret.is_none(),
             problem: inspector.variables.secret.clone(),
             inspector,
             selection,
@@ -106,7 +111,13 @@ impl Recorder {
         })
     }
 
+    /// Prevents storing the result, and gives up on a complete record.
     pub(super) fn refuse(&mut self, reason: Uncacheable) {
+        self.is_complete = false;
+        self.note_problem(reason);
+    }
+
+    fn note_problem(&mut self, reason: Uncacheable) {
         self.problem.get_or_insert(reason);
         self.has_problem.cancel();
     }
@@ -120,7 +131,7 @@ impl Recorder {
                     self.depend(id, &path, Usage::Read)?;
                     self.tree.nodes[id].is_written = true;
                 }
-                // The source may be a symlink.
+                // A hard link to a symlink is itself a symlink, so assume that one is created.
                 self.use_file(thread, to, Operation::CreateSymlink, 0)?;
             }
             Access::Serve { socket } => {
@@ -134,7 +145,8 @@ impl Recorder {
         Ok(Verdict::Allow)
     }
 
-    /// `depth` is the number of programs that have led to this one as their interpreter.
+    /// Records a file access. `depth` is the position in a chain of interpreters, and is 0 for a
+    /// path that the step named itself.
     fn use_file(
         &mut self,
         thread: u32,
@@ -148,11 +160,17 @@ impl Recorder {
         let is_channel = matches!(node.before.kind(), Some(FileType::Fifo | FileType::BlockDevice));
         if is_channel && (writes || operation == Operation::Read) && !node.is_ignored {
             let path = self.inspector.places.display(&path);
-            self.refuse(Uncacheable(format!("the step opened {path}, a pipe or a disk")));
+            self.refuse(Uncacheable(format!(
+                "the step opened {path}, which is a named pipe or block device"
+            )));
         }
         match operation {
             Operation::LookUp => (),
-            Operation::Stat => self.depend(id, &path, Usage::Stat)?,
+            Operation::Stat => {
+                self.depend(id, &path, Usage::Stat)?;
+                let node = &mut self.tree.nodes[id];
+                node.is_examined |= node.usage >= Usage::Stat;
+            }
             Operation::Read => self.read(id, &path)?,
             Operation::Execute => {
                 self.read(id, &path)?;
@@ -163,7 +181,8 @@ impl Recorder {
             Operation::List => self.list(id, &path)?,
             Operation::Write { keeps_contents } => self.write(id, &path, keeps_contents)?,
             Operation::SetTimes => {
-                // The new time hides whether the contents are still the original ones.
+                // Hash the file now. Once its mtime has been set, the mtime no longer shows whether
+                // the contents have changed.
                 self.depend(id, &path, Usage::Read)?;
                 self.save_contents(id, &path)?;
                 let node = &mut self.tree.nodes[id];
@@ -219,7 +238,7 @@ impl Recorder {
             }
             _ => return Ok(None),
         };
-        // These symlinks lead back to ordinary files.
+        // These `/proc` entries are symlinks to ordinary files, which must be recorded.
         let (link, rest) = match rest {
             ["fd", _, ..] => rest.split_at(2),
             ["cwd" | "root" | "exe", ..] => rest.split_at(1),
@@ -251,7 +270,8 @@ impl Recorder {
         let node = &self.tree.nodes[id];
         let is_file = node.before.stat().is_some_and(Stat::is_file) && !node.is_ignored;
         if is_file && let Some(stat) = self.original_stat(id, path)? {
-            // A hit replaces the file, which another process with an open descriptor would miss.
+            // A hit replaces the file instead of writing in place. Another process that has the
+            // file open would not see the new contents, so other processes affect the result.
             self.sees_processes = true;
             if stat.has_other_names {
                 let path = self.inspector.places.display(path);
@@ -275,8 +295,9 @@ impl Recorder {
         let Some(((source, from), (destination, to))) = source.zip(destination) else {
             return Ok(());
         };
-        // `mv file dir` first tries to rename the file to the directory. Recognize calls that must
-        // fail, because all of the destination would otherwise count as an output.
+        // `mv file dir` first tries to rename the file to the directory's own path. Skip renames
+        // that are certain to fail, because the whole destination would otherwise count as an
+        // output.
         let files = &self.inspector.files;
         let must_fail = match existing {
             Existing::Fail => files.state(&to)? != State::Absent,
@@ -383,8 +404,8 @@ impl Recorder {
         Ok(())
     }
 
-    /// Records that the step may rename an entry. It can then read everything below the entry under
-    /// another name, so all of that counts as read.
+    /// Records that the step may rename an entry. The step could then read the entry and its
+    /// descendants under the new name, so all of them count as read.
     fn move_away(&mut self, id: NodeId, path: &str) -> io::Result<()> {
         self.depend(id, path, Usage::Read)?;
         self.remove(id, path, true)?;
@@ -433,8 +454,9 @@ impl Recorder {
             Peer::Remote(_) if spec.blocks_network => return Ok(Verdict::Deny(ENETUNREACH)),
             Peer::Local(_) if spec.blocks_network => return Ok(Verdict::Deny(ECONNREFUSED)),
             Peer::Remote(_) if spec.network_max_age_s.is_some() => self.is_online = true,
-            Peer::Remote(host) => self.refuse(Uncacheable(format!(
-                "the step contacted {host}; set `network: true` in its `cache` to store it anyway"
+            // Recording goes on, because later steps benefit from knowing this step's inputs.
+ Peer::Remote(host) => self.note_problem(Uncacheable(format!(
+                "the step contacted {host}; set `network: true` under `cache` to store its result anyway"
             ))),
             Peer::Local(server) => self.refuse(Uncacheable(format!(
                 "the step contacted {server}, which is not one of its own processes"

@@ -14,11 +14,8 @@ use steading_cas::fs::sparse_files;
 
 use super::history::{now_ns, whole_second};
 use super::in_parallel;
-use super::job_files::{JobFiles, Stat, below, split, timestamps, unused_name};
+use super::job_files::{JobFiles, PERMISSIONS, Stat, below, split, timestamps, unused_name};
 use super::manifest::{Change, Entry, Extent, PACKED_BYTES_MAX, Time};
-
-/// The permission bits of a mode.
-const PERMISSIONS: u32 = 0o7777;
 
 /// A change, with its modification time.
 type Dated<'a> = (&'a Change, Option<i64>);

@@ -14,7 +14,7 @@ use steading_cas::tree::{DEPTH_MAX, Patterns};
 
 use super::Uncacheable;
 use super::inspector::Inspector;
-use super::job_files::{JobFiles, below, join, split};
+use super::job_files::{JobFiles, PERMISSIONS, below, join, split};
 use super::manifest::{Change, Entry, Extent, Time};
 use super::path_tree::{Difference, NodeId, PathTree};
 use super::restore::restore;
@@ -281,7 +281,7 @@ fn in_parent(
     let changed = change();
     let _ = files.set_modified(dir, stat.modified);
     if is_unlocked {
-        files.set_mode(dir, stat.mode & 0o7777)?;
+        files.set_mode(dir, stat.mode & PERMISSIONS)?;
     }
     changed
 }

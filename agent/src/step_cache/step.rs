@@ -1,4 +1,4 @@
-//! Takes one step through the cache: lookup, claim, execution and publication.
+//! Runs the cache's phases for one step: lookup, claim, execution and publication.
 
 use std::sync::Arc;
 
@@ -9,21 +9,22 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::claims::{Answer, Claim};
-use super::entries::{Entries, Freshness, LastExecution, Publication};
-use super::execution::{Execution, Record};
+use super::entries::{Entries, Freshness, LastExecution, Publication, TRACE_FILE};
+use super::execution::{Execution, Record, Stored};
+use super::history::Observation;
 use super::inspector::Inspector;
-use super::lookup::{FAILURE_TRACE, Found, Lookup};
+use super::lookup::{Found, Lookup};
 use super::selection::Selection;
 use super::stored_result::{StepResult, output_file};
 use super::weak_key::WeakKey;
 use super::{Context, Ended, Hit, Report, Request, Uncacheable, declarations, digest};
 use crate::process::{Command, Exit};
 
-/// How many other executions a step waits for before it executes anyway.
+/// How many times a step waits for another job's execution before the step executes anyway.
 const WAITS_MAX: usize = 3;
 
-/// A step on its way through the cache. Call [`Self::look_up`]. On a miss, run the command from
-/// [`Self::observe`] and call [`Self::store`]. In any case, call [`Self::close`] last.
+/// The cache's state for one step. Call [`Self::look_up`] first. On a miss, run the command from
+/// [`Self::observe`] and call [`Self::store`]. Always call [`Self::close`] last.
 pub(crate) struct CachedStep<'a> {
     context: Context<'a>,
     store: Store,
@@ -34,7 +35,7 @@ pub(crate) struct CachedStep<'a> {
     /// The scope in which the step is claimed and stored.
     scope: String,
     claim: Option<Claim>,
-    /// Known after a miss.
+    /// The summary of the step's previous execution. It is fetched only after a miss.
     last: Option<LastExecution>,
     /// The hit that is being verified by executing the step.
     verified: Option<Found>,
@@ -50,14 +51,16 @@ impl<'a> CachedStep<'a> {
     /// Computes the weak key, and hides the files that `inputs` does not select.
     pub(crate) async fn open(context: Context<'a>, request: Request) -> Result<Self, Uncacheable> {
         steading_observe::support().map_err(Uncacheable)?;
-        // Keep the blobs until the result is published. They may turn out to contain a secret.
+        // Pin the blobs until the result is published. Store them provisionally, so that they can
+        // be rolled back if they turn out to contain a secret.
         let blobs = context.blobs.pinning_unsynced().provisional();
         let store = blobs.local().cloned();
-        let store = store.ok_or_else(|| Uncacheable("the agent has no store".to_owned()))?;
+        let store = store.ok_or_else(|| Uncacheable("the agent has no local cache".to_owned()))?;
         let (memo, scratch) = (Arc::clone(context.memo), context.scratch.to_owned());
         let (inspector, key, selection) = off_thread(move || {
             let inspector = Arc::new(Inspector::new(request, memo)?);
-            // A step with a secret is observed only if its settings have to be enforced.
+            // A step with a secret is never stored, so observe it only if `inputs`, `outputs` or
+            // `network: false` has to be enforced.
             let spec = &inspector.request.spec;
             if let Some(reason) =
                 inspector.variables.secret.as_ref().filter(|_| spec.whole && !spec.blocks_network)
@@ -81,7 +84,8 @@ impl<'a> CachedStep<'a> {
             has_network: request.spec.network_max_age_s.is_some(),
             last_execution: context.tool_scope.map(last_execution),
         };
-        // A process outside the step could make the record differ from what the step saw.
+        // A hermetic step must be alone in its job, because another process could change files so
+        // that the record differs from what the step actually read.
         let is_hermetic =
             !entries.has_network && request.spec.secrets.is_empty() && request.is_alone;
         Ok(Self {
@@ -113,11 +117,13 @@ impl<'a> CachedStep<'a> {
             self.verified = Some(found);
             return None;
         }
-        let Found { key, info, result, .. } = Box::pin(self.lookup.apply(found, cancel)).await?;
+        let Found { key, info, result, existing_inputs, .. } =
+            Box::pin(self.lookup.apply(found, cancel)).await?;
         if let Some(claim) = self.claim.take() {
             claim.published().await;
         }
         self.report.key = key.to_string();
+        self.report_inputs(Some(existing_inputs), true);
         if result.exit_code == 0 {
             self.with_selection(declarations::check_outputs).await;
         }
@@ -173,8 +179,8 @@ impl<'a> CachedStep<'a> {
         }
     }
 
-    /// Ends the observation, and stores the result if that is safe. `ended` is `None` if the command
-    /// has no exit status. Returns false if the step's program was never started.
+    /// Ends the observation, and stores the result if that is safe. `ended` is `None` if the
+    /// command has no exit status. Returns false if the step's program was never started.
     pub(crate) async fn store(&mut self, ended: Option<Ended>, cancel: &CancellationToken) -> bool {
         let Some(execution) = self.execution.take() else { return true };
         let record = off_thread(move || execution.finish()).await;
@@ -190,13 +196,13 @@ impl<'a> CachedStep<'a> {
             false => self.sought.clone_from(&record.sought),
         }
         let Some(ended) = ended.filter(|_| !is_interrupted && exit.code.is_some()) else {
-            // Another job may get further.
+            // The step was interrupted or killed. Pass the claim to a job that may complete it.
             if let Some(claim) = self.claim.take() {
                 claim.abandoned().await;
             }
             return true;
         };
-        // A failure is of use only to the jobs that are waiting for this one.
+        // A failed result is saved only for verification, or to share it with waiting jobs.
         let is_wanted = exit.succeeded()
             || self.verified.is_some()
             || self.claim.is_some() && record.is_small();
@@ -206,7 +212,7 @@ impl<'a> CachedStep<'a> {
         true
     }
 
-    /// Releases the claim and the hidden files.
+    /// Releases the claim, moves the hidden files back, and returns the report.
     pub(crate) async fn close(mut self) -> Report {
         if let Some(claim) = self.claim.take() {
             claim.not_stored(None).await;
@@ -233,17 +239,19 @@ impl<'a> CachedStep<'a> {
         if let Some(found) = cancel.run_until_cancelled(Box::pin(first)).await? {
             return Some(found);
         }
-        // Waiting is pointless if the other job's result will probably not be stored either.
+        // Skip the claim if the previous execution was not stored. Another job's result would
+        // probably not be stored either, so waiting would be pointless.
         let scopes = &self.inspector.request.scopes;
         let may_share = scopes.reads()
             && scopes.writes()
             && self.last.as_ref().is_none_or(|it| it.trace.is_some());
         let claims = self.context.claims.filter(|_| may_share)?;
-        let mut detail = format!("claim {}", self.context.source);
+        let mut detail = format!("claim {}", self.inspector.request.source);
         for _ in 0..WAITS_MAX {
             let key = self.entries.key(detail.as_bytes());
             match claims.claim_for_step(&self.scope, key, cancel).await? {
-                // Look again, because the previous holder may have finished just now.
+                // The lookup is repeated below even with the claim, because the previous holder may
+                // have just published a result.
                 Answer::Granted(claim) => self.claim = Some(claim),
                 Answer::Published => (),
                 Answer::NotStored(failure) => {
@@ -258,7 +266,8 @@ impl<'a> CachedStep<'a> {
                 infos.for_each(|info| info.shared = self.claim.is_none());
                 return found;
             }
-            // The other job had different inputs. Wait again only for jobs with this job's inputs.
+            // The other job had different inputs. Derive the next claim's key from this job's
+            // inputs, so that this job waits only for jobs with the same inputs.
             detail = format!("claim {}", self.lookup.latest.as_ref()?.snapshot);
         }
         None
@@ -268,22 +277,42 @@ impl<'a> CachedStep<'a> {
         if !self.inspector.request.scopes.writes() && self.verified.is_none() {
             let reason = "the job's `cache-mode` does not allow writing to the cache";
             self.report.not_cached = Some(reason.to_owned());
+            self.report_inputs(off_thread(move || record.existing_inputs()).await, false);
             return;
         }
         let (store, agent) = (self.store.clone(), self.context.agent.to_owned());
         let succeeded = ended.exit.succeeded();
-        match (off_thread(move || record.save(&store, &agent, ended)).await, self.verified.take()) {
-            (Ok((result, _)), Some(stored)) => self.compare(&result, &stored.result),
-            (Ok((_, publication)), None) => self.publish(publication).await,
-            (Err(reason), _) if succeeded => {
+        let saved = match record.problem() {
+            Some(problem) => {
+                self.report_inputs(off_thread(move || record.existing_inputs()).await, false);
+                Err(problem)
+            }
+            None => off_thread(move || record.save(&store, &agent, ended)).await,
+        };
+        match saved {
+            Ok(Stored { result, publication, existing_inputs }) => {
+                self.report_inputs(Some(existing_inputs), false);
+                match self.verified.take() {
+                    Some(hit) => self.compare(&result, &hit.result),
+                    None => self.publish(publication).await,
+                }
+            }
+            Err(reason) if succeeded => {
                 self.report.not_cached = Some(reason.0);
                 let is_known = self.last.as_ref().is_some_and(|last| last.trace.is_none());
                 if !is_known && self.inspector.variables.secret.is_none() {
                     self.entries.set_last_execution(None).await;
                 }
             }
-            (Err(_), _) => (),
+            Err(_) => (),
         }
+    }
+
+    fn report_inputs(&mut self, existing_inputs: Option<blake3::Hash>, is_hit: bool) {
+        self.report.observation = existing_inputs.map(|existing| Observation {
+            inputs: blake3::keyed_hash(self.entries.key.hash.as_bytes(), existing.as_bytes()),
+            is_hit,
+        });
     }
 
     /// Runs a blocking check if the step has `inputs` or `outputs`.
@@ -358,7 +387,7 @@ async fn share_failure(
     publication: Publication,
 ) -> Option<steading_model::Digest> {
     let Publication { mut result, snapshot, trace, .. } = publication;
-    result.message.output_files.push(output_file(FAILURE_TRACE, &trace));
+    result.message.output_files.push(output_file(TRACE_FILE, &trace));
     result.message.stderr_raw = snapshot.as_bytes().to_vec();
     entries.upload(&result, &[trace]).await.ok()?;
     entries.blobs.put(result.message.encode_to_vec().into()).await.ok()

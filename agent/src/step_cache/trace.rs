@@ -6,10 +6,12 @@ use std::io;
 use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 
+use super::contacts::Endpoint;
 use super::digest_memo::Contents;
 use super::history::is_whole_second;
 use super::inspector::Inspector;
 use super::job_files::{Stat, State, split};
+use super::write_order::{Examined, WriteOrder};
 use super::{in_parallel, short, system_tables};
 
 /// Maximum number of entries of one directory that a thread evaluates at a time.
@@ -18,22 +20,22 @@ const BATCH_PATHS_MAX: usize = 128;
 /// How much of an entry a step depends on. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Usage {
-    /// Its existence, type, permissions and symlink target.
+    /// The entry's existence, type, permissions and symlink target.
     LookUp,
-    /// Its size and modification time.
+    /// The entry's size and modification time.
     Stat,
     Read,
 }
 
-/// The things that an execution depended on, without their state.
+/// The paths, variables and endpoints that an execution depended on, without their state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct PathSet {
     pub(super) paths: Vec<UsedPath>,
-    /// The per-run variables that a file named.
+    /// The per-run variables whose names occur in a file that the step read.
     pub(super) variables: Vec<String>,
     /// The local endpoints at which the step found no server.
-    pub(super) closed: Vec<String>,
-    /// Whether it matters that the job had no other processes.
+    pub(super) closed: Vec<Endpoint>,
+    /// Whether the result depends on the absence of other processes in the job.
     pub(super) sees_processes: bool,
 }
 
@@ -41,6 +43,9 @@ pub(super) struct PathSet {
 pub(super) struct UsedPath {
     pub(super) path: String,
     pub(super) usage: Usage,
+    /// The step has requested the entry's times by its path, as a program that compares times does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_examined: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_listed: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -66,26 +71,30 @@ pub(super) struct Trace {
     pub(super) summaries: Vec<Summary>,
 }
 
-/// Short hashes of the state, the time and the writer of one element of a path set. The first is
-/// zero for an absent path. They serve only to explain a miss.
+/// Three short hashes for one element of a path set: its state, its modification time and the step
+/// that wrote it. The state hash is zero for an absent path. Summaries are used only to explain a
+/// miss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Summary(u32, u32, u32);
 
 /// The state of a whole path set.
 #[derive(Debug)]
 pub(super) struct Snapshot {
-    /// Together with the weak key, this is the strong key.
+    /// The strong key is derived from this hash and the weak key.
     pub(super) hash: blake3::Hash,
+    /// Like `hash`, but without the absent paths, some of which have a new name in every execution.
+    pub(super) existing: blake3::Hash,
     pub(super) summaries: Vec<Summary>,
+    pub(super) write_orders: Vec<WriteOrder>,
 }
 
-/// How a modification time is keyed.
+/// How a modification time is represented in the strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stamp {
     Unkeyed,
     Exact(i64),
-    /// The time lies in this step of the job. `adjusted_by` is a step that changed the file
-    /// afterwards, and may have set the time.
+    /// The modification time falls within the job's step number `index`. `adjusted_by` is the
+    /// fingerprint of a step that changed the file afterwards and may have set that time.
     Step {
         index: usize,
         fingerprint: Option<[u8; 32]>,
@@ -115,13 +124,21 @@ impl PathSet {
         inspector: &Inspector,
         observed: &[Observed],
     ) -> io::Result<Snapshot> {
-        let mut hasher = blake3::Hasher::new();
+        let (mut hasher, mut existing) = (blake3::Hasher::new(), blake3::Hasher::new());
         hasher.update(self.id().as_bytes());
         let mut summaries = Vec::with_capacity(observed.len());
-        let times = times(inspector, &self.paths, observed);
+        let stamps = Vec::from_iter(self.paths.iter().zip(observed).map(|(used, observed)| {
+            let stat = observed.state.stat().filter(|_| used.usage >= Usage::Stat);
+            stat.map_or(Stamp::Unkeyed, |stat| stamp(inspector, &used.path, stat))
+        }));
+        let times = times(&stamps, observed);
         for ((used, observed), (time, writer)) in self.paths.iter().zip(observed).zip(times) {
             let state = self.hash_state(inspector, used, observed)?;
             hasher.update(state.as_bytes()).update(&time.to_le_bytes()).update(&writer);
+            if observed.state != State::Absent {
+                existing.update(used.path.as_bytes()).update(state.as_bytes());
+                existing.update(&time.to_le_bytes()).update(&writer);
+            }
             let state = if observed.state == State::Absent { 0 } else { short(&state) | 1 };
             summaries.push(Summary(state, (time ^ time >> 32) as u32, short(&writer.into())));
         }
@@ -132,9 +149,20 @@ impl PathSet {
         for value in variables.chain(closed).chain(is_alone) {
             let hash = blake3::hash(value.as_bytes());
             hasher.update(hash.as_bytes());
+            existing.update(hash.as_bytes());
             summaries.push(Summary(short(&hash), 0, 0));
         }
-        Ok(Snapshot { hash: hasher.finalize(), summaries })
+        let files = self.paths.iter().zip(observed).zip(stamps);
+        let examined = files.filter_map(|((used, observed), stamp)| match stamp {
+            Stamp::Step { index: writer, .. } if used.is_examined => {
+                let modified_ns = observed.state.stat()?.modified;
+                Some(Examined { path: &used.path, modified_ns, writer })
+            }
+            _ => None,
+        });
+        let write_orders = WriteOrder::of(inspector, examined);
+        let (hash, existing) = (hasher.finalize(), existing.finalize());
+        Ok(Snapshot { hash, existing, summaries, write_orders })
     }
 
     pub(super) fn id(&self) -> blake3::Hash {
@@ -168,7 +196,8 @@ impl PathSet {
         hasher.update(&stat.size.to_le_bytes());
         match contents {
             Some(contents) => hasher.update(&contents.hash),
-            // A step can execute a file that it may not read.
+            // A step can execute a file without having read permission. Such a file cannot be
+            // hashed, so its modification time is used instead.
             None if used.usage == Usage::Read => hasher.update(&stat.modified.to_le_bytes()),
             None => &mut hasher,
         };
@@ -184,7 +213,10 @@ impl Trace {
         let paths = || self.set.paths.iter().zip(pairs());
         let display = |used: &UsedPath| inspector.places.display(&used.path);
         let changed = || paths().filter(|(_, (before, now))| before.0 != now.0);
-        if let Some((used, (before, now))) = changed().min_by_key(|(used, _)| used.is_listed) {
+        // A change in the workspace usually causes the changes elsewhere, such as in a package store.
+        let rank =
+            |used: &UsedPath| (inspector.places.in_workspace(&used.path).is_none(), used.is_listed);
+        if let Some((used, (before, now))) = changed().min_by_key(|(used, _)| rank(used)) {
             return Some(match (before.0, now.0) {
                 (0, _) => format!("{} was added", display(used)),
                 (_, 0) => format!("{} was removed", display(used)),
@@ -213,8 +245,8 @@ fn observe(inspector: &Inspector, used: &UsedPath, state: State) -> Observed {
     let attributes = used.uses_attributes.then(|| files.extended_attributes(path)).flatten();
     let mut observed = Observed { state, target: None, contents: None, listing: None, attributes };
     let Some(stat) = state.stat() else { return observed };
-    // These fail if a directory on the way has become a symlink. The directory's own state then
-    // rules out a hit.
+    // These reads fail if a parent directory has become a symlink. The errors can be ignored,
+    // because the parent's changed state already prevents a hit.
     match stat.kind() {
         FileType::Symlink => observed.target = files.read_link(path).ok(),
         FileType::RegularFile if used.usage == Usage::Read => {
@@ -229,13 +261,9 @@ fn observe(inspector: &Inspector, used: &UsedPath, state: State) -> Observed {
     observed
 }
 
-/// Returns, for each path, a number for its time and a fingerprint of the steps that decided it.
-fn times(inspector: &Inspector, paths: &[UsedPath], observed: &[Observed]) -> Vec<(i64, [u8; 32])> {
-    let stamp = |(used, observed): (&UsedPath, &Observed)| match &observed.state {
-        State::Present(stat) if used.usage >= Usage::Stat => stamp(inspector, &used.path, stat),
-        _ => Stamp::Unkeyed,
-    };
-    let stamps = Vec::from_iter(paths.iter().zip(observed).map(stamp));
+/// Returns two key components for each path: the exact modification time or the rank of the step
+/// that wrote the path, and a fingerprint of the steps that determined that time.
+fn times(stamps: &[Stamp], observed: &[Observed]) -> Vec<(i64, [u8; 32])> {
     // For each step that wrote one of the paths: how many files it wrote.
     let mut files = BTreeMap::new();
     for (stamp, observed) in stamps.iter().zip(observed) {
@@ -252,12 +280,13 @@ fn times(inspector: &Inspector, paths: &[UsedPath], observed: &[Observed]) -> Ve
             (files.range(..=index).count() as i64, blake3::hash(steps.as_flattened()).into())
         }
     };
-    stamps.into_iter().map(keyed).collect()
+    stamps.iter().copied().map(keyed).collect()
 }
 
 fn stamp(inspector: &Inspector, path: &str, stat: &Stat) -> Stamp {
     let (history, places) = (&inspector.request.history, &inspector.places);
-    // Nearly every step changes the job's top directories, and other jobs may share some of them.
+    // Leave out the mtime of a directory that is not below the workspace and was modified during
+    // the job. Nearly every step changes directories such as `/tmp`, and other jobs may share them.
     let is_dir = stat.kind().is_dir();
     if is_dir && places.in_workspace(path).is_none() && history.contains(stat.modified, i64::MAX) {
         return Stamp::Unkeyed;
@@ -269,14 +298,15 @@ fn stamp(inspector: &Inspector, path: &str, stat: &Stat) -> Stamp {
         return if is_deliberate { Stamp::Exact(stat.modified) } else { Stamp::Unkeyed };
     }
 
-    // A rounded time falls into an earlier step by chance.
+    // An mtime that was rounded down to a whole second may fall within an earlier step, so the
+    // ctime identifies the writer in that case.
     let is_rounded = is_whole_second(stat.modified);
     let written_by = if is_rounded { changed_by } else { history.step_at(stat.modified) };
     let Some((index, step)) = written_by else { return Stamp::Unkeyed };
     let adjusted_by = changed_by.filter(|(other, _)| !is_dir && (is_rounded || *other != index));
     Stamp::Step {
         index,
-        fingerprint: step.runs_processes.then_some(step.fingerprint),
+        fingerprint: step.runs_processes().then_some(step.fingerprint),
         adjusted_by: adjusted_by.map(|(_, step)| step.fingerprint),
     }
 }

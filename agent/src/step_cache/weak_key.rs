@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::inspector::Inspector;
 
 /// Increase this whenever the meaning of a key, a trace or a manifest changes.
-const FORMAT: u32 = 12;
+const FORMAT: u32 = 13;
 
 /// A step's weak key, with the parts that it was computed from.
 #[derive(Clone, Debug)]

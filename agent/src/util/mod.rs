@@ -1,5 +1,5 @@
 //! Small helpers that several parts of the agent share: clocks, retries, disk space, paths, glob
-//! patterns and permission checks.
+//! patterns, permission checks and netlink requests.
 
 pub(crate) mod backoff;
 pub(crate) mod clock;
@@ -8,5 +8,6 @@ pub(crate) mod glob_walk;
 pub(crate) mod globs;
 #[cfg(test)]
 pub(crate) mod mock_http;
+pub(crate) mod netlink;
 pub(crate) mod paths;
 pub(crate) mod traversable_dirs;

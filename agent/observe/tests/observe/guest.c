@@ -173,6 +173,12 @@ static void debugger(void) {
     pid_t child = fork();
     if (child == 0) _exit(ptrace(PTRACE_TRACEME, 0, 0, 0) != 0 || access("traced", F_OK) == 0);
     CHECK(wait(&status) == child && status == 0);
+    child = fork();
+    while (child == 0) access("/dev/null/polled", F_OK);
+    CHECK(ptrace(PTRACE_ATTACH, child, 0, 0) == 0 && wait(&status) == child && WIFSTOPPED(status));
+    CHECK(kill(child, SIGKILL) == 0 && wait(&status) == child);
+    // Signals still do not interrupt the calls of the step's other processes.
+    timer();
 }
 
 static void submit(int operation) {

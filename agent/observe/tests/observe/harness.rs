@@ -1,4 +1,4 @@
-//! Runs programs below a session and records their events as text.
+//! Runs programs in an observation session and records their events as text.
 
 use std::ffi::OsString;
 use std::os::unix::net::UnixListener;
@@ -22,7 +22,7 @@ impl Step {
     pub(crate) fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let root = directory.path().canonicalize().unwrap();
-        // The launcher must not be a direct child.
+        // Start the launcher through a shell, because a session cannot observe a direct child.
         let wrapper = ["/bin/sh", "-c", r#""$@"; exit $?"#, "sh"].map(OsString::from).into();
         Self { _directory: directory, root, wrapper }
     }
@@ -78,7 +78,8 @@ pub(crate) fn compile_guest(output: &Path, flags: &[&str]) -> bool {
     compiler.status().unwrap().success()
 }
 
-/// Records events with paths relative to the step. `!` marks a path that is not followed.
+/// Records events with paths relative to the step's directory. `!` marks an access that does not
+/// follow a final symlink.
 pub(crate) struct Recorder {
     root: String,
     pub(crate) events: Vec<String>,

@@ -1,4 +1,4 @@
-//! Observes real processes. This binary is also their launcher.
+//! Tests that observe real processes. The test binary also acts as the launcher.
 
 #![expect(clippy::unwrap_used, reason = "clippy does not recognize tests without its harness")]
 
@@ -182,7 +182,7 @@ fn processes_can_be_stopped_and_continued() {
 }
 
 fn step_can_use_ptrace_and_stays_observed() {
-    assert_eq!(events(guest("debugger")), ["LookUp traced"]);
+    assert_eq!(events(guest("debugger"))[0], "LookUp traced");
 }
 
 fn leak_sanitizer_works() {
@@ -226,7 +226,8 @@ fn failure_to_start_is_reported() {
     }
 }
 
-/// Leaves a shell behind that lists `/` once it has read a line.
+/// A script that leaves a background shell running. The shell runs `ls` after reading a line from
+/// stdin.
 const SURVIVOR: &str = "exec 3<&0; (read line <&3; ls -d /) &";
 
 fn survivors_are_named_and_keep_working() {
@@ -278,7 +279,7 @@ fn program_runs_unobserved_below_another_listener() {
 fn direct_child_runs_unobserved() {
     let mut step = Step::new();
     step.wrapper.clear();
-    assert_runs_unobserved(&step, "direct child");
+    assert_runs_unobserved(&step, "own child process");
 }
 
 #[track_caller]

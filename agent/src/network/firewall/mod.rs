@@ -16,7 +16,7 @@ use nix::libc;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use steading_base::random_bytes;
 
-use super::netlink::Netlink;
+use crate::util::netlink::Netlink;
 use policy_exceptions::TABLE_PREFIX;
 pub(super) use rules::Jobs;
 use rules::Rules;
@@ -48,7 +48,7 @@ impl Firewall {
         let is_router = forwarding.is_ok_and(|value| value.trim() != "0");
         let rules =
             Rules { table_name: &table_name, group, blocked, guards_host_engine, is_router };
-        let netlink = Netlink::of_host(libc::NETLINK_NETFILTER)?;
+        let netlink = Netlink::open(libc::NETLINK_NETFILTER)?;
         rules.tables(jobs, Path::new("/proc/net/if_inet6").exists()).commit(&netlink)?;
         Ok(Self { netlink, table_name, group, generation: None, deferred_close: None })
     }

@@ -11,7 +11,7 @@ use netlink_bindings::nftables::{
 };
 use nix::libc;
 
-use crate::network::netlink::{Messages, Netlink, append, attribute};
+use crate::util::netlink::{Messages, Netlink, append, attribute};
 
 /// The register through which one expression passes a value to the next.
 const REGISTER: u32 = Registers::Reg1 as u32;

@@ -16,7 +16,7 @@ use nix::libc;
 
 use super::nftables::{Field, Rule, Table, Transaction};
 use crate::network::addresses::Subnet;
-use crate::network::netlink::Netlink;
+use crate::util::netlink::Netlink;
 
 /// The start of the name of every agent's table.
 pub(super) const TABLE_PREFIX: &str = "steading-";

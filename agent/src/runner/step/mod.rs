@@ -23,6 +23,7 @@ use super::step_context::shell::Shell;
 use super::step_context::{ActionCall, Program, ResolvedStep, Script, StepContext, environment};
 use super::{Host, builtin};
 use crate::process::{Exit, SideEffects};
+use crate::step_cache::Writer;
 use cache_proxy::{start_cache_proxy_if_needed, stop_writes_for_token};
 use process::{io_failure, run_process, step_command};
 use side_effect_guard::wait_for_record;
@@ -94,7 +95,7 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
             let door = work.host.cache.cache_proxy.as_ref();
             let _pause = door.and_then(|door| door.pause_writes_for(call.texts()));
             let fingerprint = step_fingerprint(work.state, resolved, call.parts());
-            begin_step(work.state, fingerprint, true).await;
+            begin_step(work.state, fingerprint, Writer::Action).await;
             run_call(work, call).await
         }
         (StepKind::Run { script, shell, working_directory }, None) => {
@@ -111,7 +112,7 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
                 resolved,
                 parts.into_iter().chain(&script.shell.template),
             );
-            begin_step(work.state, fingerprint, true).await;
+            begin_step(work.state, fingerprint, Writer::Script).await;
             run_script(work, &script).await
         }
         (StepKind::Uses { action, with }, None) => {
@@ -120,15 +121,15 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
             let parts = with.iter().flat_map(|(name, value)| [name, value]);
             let fingerprint =
                 step_fingerprint(work.state, resolved, [action].into_iter().chain(parts));
-            begin_step(work.state, fingerprint, false).await;
+            begin_step(work.state, fingerprint, Writer::BuiltinAction).await;
             Ok((builtin::run(work, action, &with).await?, SideEffects::default()))
         }
     }
 }
 
-async fn begin_step(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>, runs_processes: bool) {
+async fn begin_step(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>, kind: Writer) {
     if let Some(fingerprint) = fingerprint {
-        state.history.begin(fingerprint, runs_processes).await;
+        state.history.begin(fingerprint, kind).await;
     }
 }
 

@@ -75,7 +75,6 @@ pub(super) async fn run_cached(
         scratch: &cache.scratch,
         agent: cache.agent,
         tool_scope: cache.tool_scope.as_deref(),
-        source: &cache.source,
         verify_rate: cache.verify_rate,
     };
     let opened = if work.host.has_concurrent_steps {
@@ -83,8 +82,8 @@ pub(super) async fn run_cached(
     } else if work.host.executor().is_isolated() {
         Err("the step runs in a container".to_owned())
     } else if cache.needs_host_sudo && !nix::unistd::geteuid().is_root() {
-        // Without privileges, a seccomp filter requires `no_new_privs`.
-        Err("observing the step would disable `sudo`, which `--sudo` allows".to_owned())
+        // An unprivileged seccomp filter requires `no_new_privs`, which disables `sudo`.
+        Err("`--sudo` turns the cache off, because an observed step cannot use `sudo`".to_owned())
     } else {
         CachedStep::open(context, request(&work, spec, script)).await.map_err(|it| it.to_string())
     };
@@ -129,7 +128,9 @@ pub(super) async fn run_cached(
         }
         executed.map(|(end, effects)| (end.with_success_message(miss), effects))
     };
-    with_report(executed, Box::pin(step.close()).await, output)
+    let report = Box::pin(step.close()).await;
+    state.history.end(report.observation);
+    with_report(executed, report, output)
 }
 
 fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScript) -> Request {
@@ -139,13 +140,15 @@ fn request(work: &StepContext<'_, '_, '_>, spec: &CacheSpec, script: PreparedScr
     let (network, supervisor) = (host.machine.network.clone(), host.machine.supervisor.id());
     let sockets = JobSockets::new(network, supervisor, state.workspace);
     let mut spec = spec.clone();
-    // The step's own variables are meant for it, even if nothing that it reads names them.
+    // Variables in the step's own `env` are presumably used by the step, so add them to the key
+    // even if no script or file names them.
     spec.env.extend(resolved.step.env.iter().map(|(name, _)| name.clone()));
     let title = resolved.step.name.as_ref().map_or(&resolved.step.id, |name| &name.value);
     Request {
         name: step_name(state.spec, resolved.step),
         title: format!("`{title}`"),
         spec,
+        source: host.cache.source.clone(),
         script: text,
         runner_files: command_files.chain([file]).collect(),
         per_run: per_run_variables(

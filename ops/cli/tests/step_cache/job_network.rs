@@ -12,7 +12,8 @@ use crate::support::job_isolation::has_job_networks;
 use crate::support::{CommandOutput, TestDir};
 
 /// Writes two programs. `serve ADDRESS REPLY` returns once a background server listens, and prints
-/// the server's process ID. `ask ADDRESS` prints the reply. An address is a port or a socket's path.
+/// the server's process ID. `ask ADDRESS` prints the reply. An address is a port or the path of a
+/// Unix socket.
 macro_rules! with_programs {
     ($script:literal) => {
         concat!(

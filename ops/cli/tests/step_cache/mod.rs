@@ -13,6 +13,7 @@ mod secrets;
 mod uncacheable_steps;
 mod variables;
 mod verification;
+mod write_order;
 
 use std::process::Command;
 

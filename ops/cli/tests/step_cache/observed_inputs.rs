@@ -125,12 +125,18 @@ fn step_misses_if_a_path_that_it_used_changes() {
             expect: Miss("the modification time of `doc` changed"),
             ..CASE
         },
-        // The order of one step's writes is keyed by that step's definition.
         Case {
             name: "ordered",
-            setup: "touch f1 f2; sleep 0.02; touch f${{ vars.V }}",
+            setup: "touch f1 f2; sleep 0.02; touch f$V",
             step: "if [ f1 -nt f2 ]; then echo current; else echo stale; fi > out",
-            expect: Miss("the earlier step that wrote `f1` changed"),
+            expect: Miss("the earlier step that wrote `f1` wrote its files in another order"),
+            ..CASE
+        },
+        Case {
+            name: "touched-again",
+            setup: "touch f1; touch -r f1 f2; [ $V = 1 ] || { sleep 0.02; touch f1; }",
+            step: "if [ f1 -nt f2 ]; then echo current; else echo stale; fi > out",
+            expect: Miss("in another order"),
             ..CASE
         },
         Case {
@@ -147,6 +153,12 @@ fn step_misses_if_a_path_that_it_used_changes() {
 #[test]
 fn step_hits_if_only_unused_paths_change() {
     check(&[
+        Case {
+            name: "same-order",
+            setup: "echo $V > README; touch f1; sleep 0.02; touch f2",
+            step: "if [ f1 -nt f2 ]; then echo current; else echo stale; fi > out",
+            ..CASE
+        },
         Case {
             name: "unread",
             setup: "echo code > code; echo $V > README; touch new$V ~/.unrelated$V /tmp/other$V",
@@ -167,7 +179,8 @@ fn step_hits_if_only_unused_paths_change() {
             check: "grep -r . dir | sort",
             ..CASE
         },
-        // An installer records the time next to the tool, in a file that the tool does not read.
+        // An installer writes a timestamp to a file next to the tool. The tool does not read that
+        // file, so the step still hits.
         Case {
             name: "installer",
             setup: "mkdir ~/sdk; date +%N > ~/sdk/installed-at; echo ~/sdk >> $GITHUB_PATH

@@ -2,7 +2,6 @@
 //! and then starts the job's processes and reaps its orphans.
 
 mod kernel_state;
-mod loopback;
 mod server;
 
 use std::fs::{self, File, Permissions};
@@ -22,6 +21,7 @@ use super::spec::{Ids, Network, Root, Spec};
 use super::{CONTROL_SOCKET, cannot, root, sudo};
 use crate::exec::spawn::OomScore;
 use crate::exec::uids::{FIRST_IN_SMALL_NAMESPACE, RESERVED_LAST, SUBORDINATES};
+use crate::util::netlink::{LOOPBACK, Netlink};
 
 pub(super) fn run(supervisor: &Channel) -> io::Result<()> {
     let (Setup { spec, program, processes, raises_oom_score }, _) = supervisor.receive()?;
@@ -111,7 +111,9 @@ fn id_map(ids: Ids, user: u32) -> io::Result<String> {
 
 /// Lets every user of the job use the loopback interface, low ports and `ping`.
 fn configure_network() -> io::Result<()> {
-    loopback::enable().map_err(cannot("enable the loopback interface"))?;
+    Netlink::open(nix::libc::NETLINK_ROUTE)
+        .and_then(|it| it.enable_interface(LOOPBACK))
+        .map_err(cannot("enable the loopback interface"))?;
     let groups = fs::read_to_string("/proc/self/gid_map")?;
     let range = Vec::from_iter(groups.split_whitespace().take(3).flat_map(str::parse::<u32>));
     // Ignore errors, because `/proc/sys` is read-only in some containers.

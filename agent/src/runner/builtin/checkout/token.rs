@@ -4,8 +4,8 @@
 //! `git-credentials-*.config` in `RUNNER_TEMP`. Actions that use their own token remove the include
 //! or the file, because GitHub rejects a request with two tokens.
 //!
-//! Unlike on GitHub, that file does not hold the token. It includes a second file that does. An
-//! artifact contains the second file only if its path is listed explicitly.
+//! Unlike on GitHub, the credentials file does not hold the token itself, but includes a second
+//! file with the token. An artifact contains the second file only if its path is listed explicitly.
 
 use std::path::{Path, PathBuf};
 

@@ -7,12 +7,14 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 
 use netlink_bindings::builtin::Nlmsghdr;
+use netlink_bindings::rt_link::{self, Ifinfomsg};
 use netlink_bindings::traits::{NetlinkRequest, Protocol, Pusher};
 use nix::libc;
 use nix::sys::socket::{MsgFlags, NetlinkAddr, sendto};
 use socket2::{Domain, Socket, Type};
 
-use crate::exec::isolation::Namespaces;
+/// The index of the loopback interface in every network namespace.
+pub(crate) const LOOPBACK: u32 = 1;
 
 /// The size of the kernel's largest reply datagram, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 32 << 10;
@@ -20,36 +22,39 @@ const DATAGRAM_BYTES_MAX: usize = 32 << 10;
 /// A netlink socket. The kernel executes a request while it is being sent, so the replies are
 /// complete as soon as the socket has nothing more to read.
 #[derive(Debug)]
-pub(super) struct Netlink(Socket);
+pub(crate) struct Netlink(Socket);
 
 /// Requests that are sent in one datagram.
 #[derive(Debug, Default)]
-pub(super) struct Messages(Vec<u8>);
+pub(crate) struct Messages(Vec<u8>);
 
 impl Netlink {
-    pub(super) fn of_host(protocol: i32) -> io::Result<Self> {
+    /// Opens a socket in this process's network namespace.
+    pub(crate) fn open(protocol: i32) -> io::Result<Self> {
         Self::new(Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol.into()))?)
     }
 
-    pub(super) async fn of_job(namespaces: &Namespaces, protocol: i32) -> io::Result<Self> {
-        let domain = Domain::from(libc::AF_NETLINK);
-        Self::new(namespaces.socket(domain, Type::RAW, Some(protocol.into())).await?)
+    pub(crate) fn new(socket: Socket) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        Ok(Self(socket))
     }
 
-    pub(super) fn of_job_blocking(namespaces: &Namespaces, protocol: i32) -> io::Result<Self> {
-        let domain = Domain::from(libc::AF_NETLINK);
-        Self::new(namespaces.socket_blocking(domain, Type::RAW, Some(protocol.into()))?)
+    /// Brings a network interface up. This must be a `NETLINK_ROUTE` socket.
+    pub(crate) fn enable_interface(&self, index: u32) -> io::Result<()> {
+        let (up, ifi_index) = (libc::IFF_UP as u32, index as i32);
+        let link = Ifinfomsg { ifi_index, ifi_flags: up, ifi_change: up, ..Ifinfomsg::default() };
+        self.request(&rt_link::Request::new().op_setlink_do(&link)).map(drop)
     }
 
     /// Sends one request, and returns the payloads of its replies.
-    pub(super) fn request(&self, request: &impl NetlinkRequest) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn request(&self, request: &impl NetlinkRequest) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Messages::default();
         messages.push(request);
         self.send(&messages)
     }
 
     /// Sends `messages`, and returns the payloads of the replies or the first error.
-    pub(super) fn send(&self, messages: &Messages) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn send(&self, messages: &Messages) -> io::Result<Vec<Vec<u8>>> {
         // With an explicit address, the kernel checks only the sender's privileges, and not those
         // of the process that created the socket.
         sendto(self.0.as_raw_fd(), &messages.0, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
@@ -63,11 +68,6 @@ impl Netlink {
         }
         replies.into_iter().collect()
     }
-
-    fn new(socket: Socket) -> io::Result<Self> {
-        socket.set_nonblocking(true)?;
-        Ok(Self(socket))
-    }
 }
 
 impl AsFd for Netlink {
@@ -77,14 +77,14 @@ impl AsFd for Netlink {
 }
 
 impl Messages {
-    pub(super) fn push(&mut self, request: &impl NetlinkRequest) {
+    pub(crate) fn push(&mut self, request: &impl NetlinkRequest) {
         let Protocol::Raw { request_type, .. } = request.protocol() else {
             unreachable!("generic netlink families are not compiled in");
         };
         self.push_raw(request_type, request.flags(), request.payload());
     }
 
-    pub(super) fn push_raw(&mut self, request_type: u16, flags: u16, payload: &[u8]) {
+    pub(crate) fn push_raw(&mut self, request_type: u16, flags: u16, payload: &[u8]) {
         let header = Nlmsghdr {
             len: (Nlmsghdr::len() + payload.len()) as u32,
             r#type: request_type,
@@ -99,7 +99,7 @@ impl Messages {
 }
 
 /// Encodes an attribute that the kernel's specifications, and therefore the bindings, lack.
-pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = value.len() as u16 + 4;
     let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -107,7 +107,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// Appends encoded attributes. The bindings pad an attribute only when they add the next one.
-pub(super) fn append(mut parent: impl Pusher, attributes: &[u8]) {
+pub(crate) fn append(mut parent: impl Pusher, attributes: &[u8]) {
     let bytes = parent.as_vec_mut();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes.extend(attributes);
