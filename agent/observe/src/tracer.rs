@@ -216,6 +216,13 @@ fn trace(shared: &Shared) {
             }),
             // A stop signal has taken effect.
             libc::PTRACE_EVENT_STOP if signal != libc::SIGTRAP => Resume::Listen,
+            libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_VFORK | libc::PTRACE_EVENT_CLONE => {
+                // The parent may ask to trace the new thread before that thread's first stop.
+                if let Ok(child) = ptrace::getevent(Pid::from_raw(id as i32)) {
+                    shared.threads.lock().entry(child as u32).or_default();
+                }
+                Resume::Continue(0)
+            }
             _ => Resume::Continue(0),
         };
         let how = match how {

@@ -12,7 +12,8 @@ fn step_sees_earlier_files_under_its_outputs() {
     check(&[
         Case {
             name: "cleaned",
-            setup: "echo in > in; mkdir site; echo > site/draft; echo $V > notes",
+            setup: "echo in > in; mkdir site; echo > site/draft; echo $V > notes
+                touch -r in site site/draft",
             step: "rm -rf site; mkdir site; cp in site/index",
             ..base
         },

@@ -8,9 +8,10 @@ use super::{run, write};
 use crate::support::TestDir;
 
 /// Creates the same files in the workspace, the home directory and both temporary directories.
+/// The files get equal times, because a pause between two writes could cause a miss.
 const SETUP: &str = "for top in . ~ /tmp $RUNNER_TEMP; do
     mkdir -p $top/t/dir/sub; (cd $top/t; for it in a b dir/c dir/sub/d; do echo $it > $it; done)
-done";
+done; find {.,~,/tmp,$RUNNER_TEMP}/t -exec touch -r t/a {} +";
 
 /// Prints the type, mode, link count, target and content of everything below the directories of
 /// [`SETUP`].
