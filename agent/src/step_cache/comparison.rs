@@ -15,6 +15,10 @@ use super::path_tree::{Difference, Node, NodeId, PathTree, ROOT};
 use super::selection::Selection;
 use super::trace::{Observed, Usage, UsedPath};
 
+/// Maximum number of inputs that are hashed together. Collecting the results of parallel work copies
+/// them, so one large batch would multiply the memory that a step with many paths needs.
+const BATCH_INPUTS_MAX: usize = 8192;
+
 /// The result of the comparison. All lists have parents before their children.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
@@ -92,7 +96,12 @@ impl Comparison {
             let attributes = node.attributes.as_deref().copied().flatten();
             Ok((used, Observed { state: node.before, target, contents, listing, attributes }))
         };
-        Ok(in_parallel(&self.inputs, input)?.into_iter().unzip())
+        let count = self.inputs.len();
+        let mut inputs = (Vec::with_capacity(count), Vec::with_capacity(count));
+        for batch in self.inputs.chunks(BATCH_INPUTS_MAX) {
+            inputs.extend(in_parallel(batch, input)?);
+        }
+        Ok(inputs)
     }
 }
 
