@@ -15,8 +15,8 @@ use super::path_tree::{Difference, Node, NodeId, PathTree, ROOT};
 use super::selection::Selection;
 use super::trace::{Observed, Usage, UsedPath};
 
-/// Maximum number of inputs that are hashed together. Collecting the results of parallel work copies
-/// them, so one large batch would multiply the memory that a step with many paths needs.
+/// Maximum number of inputs that are hashed together. The results of a batch are copied twice while
+/// they are collected, so a single large batch would triple their memory.
 const BATCH_INPUTS_MAX: usize = 8192;
 
 /// The result of the comparison. All lists have parents before their children.

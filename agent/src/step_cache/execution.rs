@@ -172,7 +172,7 @@ impl Record {
         Ok(Stored { result, publication, existing_inputs: snapshot.existing })
     }
 
-    /// The reason not to store the result that became known while the step ran.
+    /// Returns why the step is uncacheable, if the recorder has found a reason.
     pub(super) fn problem(&self) -> Option<Uncacheable> {
         self.recorder.problem.clone()
     }

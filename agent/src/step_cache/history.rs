@@ -86,7 +86,7 @@ impl History {
         self.steps.push(Step { since_ns, fingerprint, kind, observation: None });
     }
 
-    /// Records the end of a step that went through the step cache.
+    /// Records the inputs of the current step, which has just ended.
     pub(crate) fn end(&mut self, observation: Option<Observation>) {
         if let Some(step) = self.steps.last_mut() {
             step.observation = observation;

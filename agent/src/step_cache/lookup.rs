@@ -158,7 +158,7 @@ impl Lookup {
         self.evaluated.entry(trace).or_insert(evaluation.await).clone()
     }
 
-    /// Reads a result, and checks the order of writes, which its key does not cover.
+    /// Reads a result. Returns `None` if earlier steps wrote its inputs in a different order.
     async fn load(&mut self, message: &reapi::ActionResult, now: &Evaluation) -> Option<Found> {
         let load = || StepResult::load(&self.entries.blobs, message);
         let result = Box::pin(with_retries(load));

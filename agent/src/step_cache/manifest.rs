@@ -22,7 +22,8 @@ pub(super) struct Manifest {
     pub(super) rewritten: Vec<String>,
     /// Paths that the step created and removed again. A hit requires them to be absent.
     pub(super) temporary: Vec<String>,
-    /// The order in which earlier steps had written the step's inputs. A hit must be compatible.
+    /// The order in which earlier steps had written the step's inputs. A hit requires an
+    /// equivalent order.
     pub(super) write_orders: Vec<WriteOrder>,
 }
 

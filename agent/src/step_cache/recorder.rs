@@ -54,7 +54,7 @@ pub(super) struct Recorder {
     /// to other files than the agent sees. Resolving them could even deadlock, if the step itself
     /// serves the file system.
     is_lost: bool,
-    /// Whether the record contains all of the step's inputs, apart from the responses of outside hosts.
+    /// Whether the record has all of the step's inputs, except the responses of outside hosts.
     pub(super) is_complete: bool,
     /// The first reason not to store the result.
     pub(super) problem: Option<Uncacheable>,
@@ -111,7 +111,7 @@ impl Recorder {
         })
     }
 
-    /// Prevents storing the result, and gives up on a complete record.
+    /// Marks the step as uncacheable and the record as incomplete.
     pub(super) fn refuse(&mut self, reason: Uncacheable) {
         self.is_complete = false;
         self.note_problem(reason);
@@ -454,7 +454,7 @@ impl Recorder {
             Peer::Remote(_) if spec.blocks_network => return Ok(Verdict::Deny(ENETUNREACH)),
             Peer::Local(_) if spec.blocks_network => return Ok(Verdict::Deny(ECONNREFUSED)),
             Peer::Remote(_) if spec.network_max_age_s.is_some() => self.is_online = true,
-            // Recording goes on, because later steps benefit from knowing this step's inputs.
+            // Keep recording. Later steps need this step's inputs to check its order of writes.
  Peer::Remote(host) => self.note_problem(Uncacheable(format!(
                 "the step contacted {host}; set `network: true` under `cache` to store its result anyway"
             ))),

@@ -82,7 +82,8 @@ pub(super) struct Summary(u32, u32, u32);
 pub(super) struct Snapshot {
     /// The strong key is derived from this hash and the weak key.
     pub(super) hash: blake3::Hash,
-    /// Like `hash`, but without the absent paths, some of which have a new name in every execution.
+    /// Identifies the step's inputs for later steps. Unlike `hash`, it leaves out the absent paths,
+    /// because files such as logs get a new name in every execution.
     pub(super) existing: blake3::Hash,
     pub(super) summaries: Vec<Summary>,
     pub(super) write_orders: Vec<WriteOrder>,
@@ -161,6 +162,10 @@ impl PathSet {
             _ => None,
         });
         let write_orders = WriteOrder::of(inspector, examined);
+        // The step may have written its own files in an order that depends on these orders.
+        for order in &write_orders {
+            existing.update(&order.inputs);
+        }
         let (hash, existing) = (hasher.finalize(), existing.finalize());
         Ok(Snapshot { hash, existing, summaries, write_orders })
     }
@@ -213,7 +218,7 @@ impl Trace {
         let paths = || self.set.paths.iter().zip(pairs());
         let display = |used: &UsedPath| inspector.places.display(&used.path);
         let changed = || paths().filter(|(_, (before, now))| before.0 != now.0);
-        // A change in the workspace usually causes the changes elsewhere, such as in a package store.
+        // Prefer workspace paths. A changed lock file explains more than a changed package store.
         let rank =
             |used: &UsedPath| (inspector.places.in_workspace(&used.path).is_none(), used.is_listed);
         if let Some((used, (before, now))) = changed().min_by_key(|(used, _)| rank(used)) {

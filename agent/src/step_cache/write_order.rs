@@ -3,8 +3,8 @@
 //! Keys contain only the order of the *steps* that wrote files (see [`super::history`]). The order
 //! within one step cannot be part of a key, because it varies between identical runs: a parallel
 //! program finishes its files in any order, and the file system's clock gives some files equal
-//! times. A result therefore stores the order that it saw. It is reused if the earlier step had the
-//! same inputs again, or if that step wrote the files in an equivalent order.
+//! times. The order is therefore stored with the result. The result is reused if the earlier step
+//! had the same inputs again, or if that step wrote the files in an equivalent order.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ const REVISION_VARIABLES: [&str; 3] = ["GITHUB_SHA", "GITHUB_REF", "GITHUB_BASE_
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct WriteOrder {
     /// A hash of everything that the earlier step may have depended on.
-    inputs: [u8; 32],
+    pub(super) inputs: [u8; 32],
     /// Times that differ by up to this many nanoseconds could have been equal.
     tolerance_ns: i64,
     /// The times, in the order of the path set.
@@ -50,7 +50,8 @@ impl WriteOrder {
         let steps = inspector.request.history.steps();
         let can_vary = |file: &Examined<'_>| match steps[file.writer].kind {
             Writer::BuiltinAction => false,
-            // Outside the workspace, an action installs a tool, which its own inputs determine.
+            // Files that an action writes outside the workspace are an installed tool. They depend
+            // on the action's inputs, which are already in the key.
             Writer::Action => inspector.places.in_workspace(file.path).is_some(),
             Writer::Script => true,
         };
@@ -74,7 +75,7 @@ impl WriteOrder {
         by_writer.into_iter().map(order).collect()
     }
 
-    /// Explains why a result that saw the orders `stored` is not valid for the orders `current`.
+    /// Returns the reason for a miss if the orders stored with a result differ from the current ones.
     pub(super) fn conflict(stored: &[Self], current: &[Self]) -> Option<String> {
         let differs = |index: usize| match stored.get(index).zip(current.get(index)) {
             Some((stored, current)) => !stored.is_equivalent(current),
