@@ -14,7 +14,7 @@ use steading_cas::tree::{DEPTH_MAX, Patterns};
 
 use super::Uncacheable;
 use super::inspector::Inspector;
-use super::job_files::{JobFiles, PERMISSIONS, below, join, split};
+use super::job_files::{JobFiles, PERMISSIONS, Stat, below, join, split};
 use super::manifest::{Change, Entry, Extent, Time};
 use super::path_tree::{Difference, NodeId, PathTree};
 use super::restore::restore;
@@ -58,17 +58,11 @@ impl Selection {
         let outputs = request.spec.outputs.iter().map(|it| it.trim_start_matches('?'));
         let outputs = Patterns::declared(&Vec::from_iter(outputs))?;
         let working_dir = files.canonical(&request.command.cwd);
-        // Keep the parent of each `PATH` directory, because programs often load libraries from a
-        // sibling directory, as in a Python virtual environment.
-        let needed = request.variable("PATH").unwrap_or_default().split(':').filter_map(|dir| {
-            let dir = files.canonical(&request.command.cwd.join(dir));
-            places.in_workspace(split(&dir).0).or(places.in_workspace(&dir)).map(str::to_owned)
-        });
         let mut plan = Plan {
             inspector,
             lists: [&Patterns::declared(&request.spec.inputs)?, &outputs],
             working_dir: places.in_workspace(&working_dir).unwrap_or_default(),
-            needed: needed.collect(),
+            needed: programs_on_path(inspector)?,
             output_targets: BTreeSet::new(),
             hidden: Vec::new(),
         };
@@ -258,6 +252,32 @@ impl Plan<'_> {
         self.lists.iter().any(|patterns| patterns.matches_as(path, !is_dir))
             || !self.needed.is_empty() && ends.any(|end| self.needed.contains(&path[..end]))
     }
+}
+
+/// Returns the workspace paths that hold the programs on `PATH`, relative to the workspace.
+fn programs_on_path(inspector: &Inspector) -> io::Result<BTreeSet<String>> {
+    let (files, places, request) = (&inspector.files, &inspector.places, &inspector.request);
+    let mut paths = BTreeSet::new();
+    for dir in request.variable("PATH").unwrap_or_default().split(':') {
+        let dir = files.canonical(&request.command.cwd.join(dir));
+        // Keep the directory's parent, because programs often load libraries from a sibling
+        // directory, as in a Python virtual environment.
+        if let Some(path) = places.in_workspace(split(&dir).0).or(places.in_workspace(&dir)) {
+            paths.insert(path.to_owned());
+            continue;
+        }
+        // An earlier step may have linked a program in the workspace into another directory.
+        let is_new = |it: &Stat| it.kind().is_dir() && it.changed >= request.history.job_start_ns();
+        if !files.state(&dir).is_ok_and(|state| state.stat().is_some_and(is_new)) {
+            continue;
+        }
+        let entries = files.list(&dir)?.unwrap_or_default();
+        for (name, _) in entries.iter().filter(|(_, kind)| *kind == FileType::Symlink) {
+            let target = files.canonical(Path::new(&join(&dir, name)));
+            paths.extend(places.in_workspace(&target).map(str::to_owned));
+        }
+    }
+    Ok(paths)
 }
 
 fn child(dir: &str, name: &str) -> String {
