@@ -1,6 +1,6 @@
 //! Implements `cache.inputs` and `cache.outputs`.
 //!
-//! The workspace files that neither list selects are *hidden*: they are moved out of the workspace
+//! Files that match neither `inputs` nor `outputs` are *hidden*: they are moved out of the workspace
 //! until the step has ended. Lookup and recording therefore need no special handling for them.
 
 use std::collections::BTreeSet;
